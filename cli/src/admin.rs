@@ -1,5 +1,6 @@
-//! `penstock admin NOUN VERB`, with one file per noun. Lists are printed as tables for people and, with `--json`, as
-//! arrays of objects for programs. The JSON forms are a stable interface (docs/reference/json.md).
+//! `penstock admin NOUN VERB`, with one file per noun. Lists are printed as tables for people and,
+//! with `--json`, as arrays of objects for programs. The JSON forms are a stable interface
+//! (docs/reference/json.md).
 
 mod access;
 mod backup;
@@ -97,7 +98,8 @@ pub(crate) enum Noun {
     /// Replication chains: list, show, create, reorder, force into service.
     #[command(subcommand)]
     Chain(ChainVerb),
-    /// Chain tables, over which new files are distributed: list, append, change the number of replicas.
+    /// Chain tables, over which new files are distributed: list, append, change the number of
+    /// replicas.
     #[command(subcommand)]
     Table(TableVerb),
     /// The members of the manager group: list, add, remove.
@@ -121,7 +123,8 @@ pub(crate) enum Noun {
     /// The disks of storage nodes: list, drain, prepare a new disk, check and repair a disk.
     #[command(subcommand)]
     Disk(DiskVerb),
-    /// Files and directories: show and set the layout, see what fills a directory, remove a tree, find lost and orphaned files.
+    /// Files and directories: show and set the layout, see what fills a directory, remove a tree,
+    /// find lost and orphaned files.
     #[command(subcommand)]
     File(FileVerb),
     /// Data sets: directories whose files are in a bucket. Add, list, load, refresh, evict, remove.
@@ -130,7 +133,8 @@ pub(crate) enum Noun {
     /// Backups of the namespace: create, verify, restore.
     #[command(subcommand)]
     Backup(BackupVerb),
-    /// The network between this machine and a server: check whether RDMA works, and measure the speed.
+    /// The network between this machine and a server: check whether RDMA works, and measure the
+    /// speed.
     #[command(subcommand)]
     Net(NetVerb),
     /// Find out what a slow request waited for, from the logs of all processes.

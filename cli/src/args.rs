@@ -31,14 +31,17 @@ keys of that file with their meaning.
 The process logs to standard error and serves /healthz, /readyz and /metrics on its admin port.
 It shuts down cleanly on SIGTERM or Ctrl-C. PENSTOCK_LOG=debug increases the detail of the log.")]
 pub(crate) struct ServeArgs {
-    /// A configuration file (TOML) that you have written. Without `key` in it, the server belongs to an open cluster, which everyone can use.
+    /// A configuration file (TOML) that you have written. Without `key` in it, the server belongs
+    /// to an open cluster, which everyone can use.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["print_config", "data"])]
     pub(crate) config: Option<PathBuf>,
-    /// The directory of the server. Its configuration is DIR/config.toml, and its data is below DIR.
+    /// The directory of the server. Its configuration is DIR/config.toml, and its data is below
+    /// DIR.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pub(crate) data: Option<PathBuf>,
-    /// At the first start: join the cluster with an invitation, and create DIR. `penstock admin access invite` prints the
-    /// whole command. Has no effect later. Other users of this machine can see options, but not PENSTOCK_JOIN.
+    /// At the first start: join the cluster with an invitation, and create DIR.
+    /// `penstock admin access invite` prints the whole command. Has no effect later. Other users of
+    /// this machine can see options, but not PENSTOCK_JOIN.
     #[arg(
         long,
         value_name = "TOKEN",
@@ -46,23 +49,27 @@ pub(crate) struct ServeArgs {
         hide_env_values = true
     )]
     pub(crate) join: Option<Invitation>,
-    /// The address for requests [default: the address of this machine towards the managers, with the port 7400 for a manager, 7401 for a
-    /// metadata server, 7402 for a storage node and 7403 for a mover, or a free one if that is taken].
+    /// The address for requests [default: the address of this machine towards the managers, with
+    /// the port 7400 for a manager, 7401 for a metadata server, 7402 for a storage node and 7403
+    /// for a mover, or a free one if that is taken].
     #[arg(long, value_name = "HOST:PORT", requires = "data")]
     pub(crate) listen: Option<String>,
     /// The address that other machines use, if it differs from --listen.
     #[arg(long, value_name = "HOST:PORT", requires = "data", value_parser = parse_advertised)]
     pub(crate) advertise: Option<String>,
-    /// The address of the page, /metrics, /healthz and /readyz. They need no key [default: 127.0.0.1, with the usual port of the role plus 10].
+    /// The address of the page, /metrics, /healthz and /readyz. They need no key [default:
+    /// 127.0.0.1, with the usual port of the role plus 10].
     #[arg(long, value_name = "IP:PORT", requires = "data")]
     pub(crate) admin_listen: Option<std::net::SocketAddr>,
-    /// The name under which operators see this server, and to which its admin port answers [default: that of the machine].
+    /// The name under which operators see this server, and to which its admin port answers
+    /// [default: that of the machine].
     #[arg(long, requires = "data")]
     pub(crate) name: Option<String>,
     /// Only create DIR and store the options in it, for a service that starts the server later.
     #[arg(long, requires = "data", conflicts_with = "print_config")]
     pub(crate) no_start: bool,
-    /// Print all configuration keys with comments, with the values of FILE or the defaults, and exit.
+    /// Print all configuration keys with comments, with the values of FILE or the defaults, and
+    /// exit.
     #[arg(long)]
     pub(crate) print_config: bool,
 }
@@ -72,8 +79,8 @@ pub(crate) struct ServeArgs {
 pub(crate) struct StorageArgs {
     #[command(flatten)]
     pub(crate) serve: ServeArgs,
-    /// A directory on a disk; repeat this for all disks. A node without data prepares them itself, and later ones need `penstock admin disk
-    /// init` [default: a directory below DIR].
+    /// A directory on a disk; repeat this for all disks. A node without data prepares them itself,
+    /// and later ones need `penstock admin disk init` [default: a directory below DIR].
     #[arg(long, value_name = "DIRECTORY", requires = "data")]
     pub(crate) disk: Vec<PathBuf>,
     /// A failure domain such as rack=3; repeat this from the largest to the smallest.
@@ -86,19 +93,22 @@ pub(crate) struct StorageArgs {
 pub(crate) struct MgmtdArgs {
     #[command(flatten)]
     pub(crate) serve: ServeArgs,
-    /// Create a new cluster that consists of this manager and the others in `members`. Use this only for the first
-    /// start of one manager of a new cluster, and never in a service file. All other managers wait until they are
-    /// added. Has no effect if the data directory already belongs to a working cluster.
+    /// Create a new cluster that consists of this manager and the others in `members`. Use this
+    /// only for the first start of one manager of a new cluster, and never in a service file. All
+    /// other managers wait until they are added. Has no effect if the data directory already
+    /// belongs to a working cluster.
     #[arg(long)]
     pub(crate) bootstrap: bool,
-    /// After the loss of all managers: make a new one in the empty DIR from what the storage nodes have stored, and exit. See "Recovering
-    /// lost managers" in docs/operate/managers.md.
+    /// After the loss of all managers: make a new one in the empty DIR from what the storage nodes
+    /// have stored, and exit. See "Recovering lost managers" in docs/operate/managers.md.
     #[arg(long, requires_all = ["data", "listen", "from"], conflicts_with_all = ["bootstrap", "print_config"])]
     pub(crate) recover: bool,
-    /// For --recover: a copy of the file DIR/data/MAP of each storage node, and the directories of stopped managers if there are any.
+    /// For --recover: a copy of the file DIR/data/MAP of each storage node, and the directories of
+    /// stopped managers if there are any.
     #[arg(long, value_name = "PATH", num_args = 1.., requires = "recover")]
     pub(crate) from: Vec<PathBuf>,
-    /// DATA LOSS: recover although the files of nodes are missing that may have newer writes than the others.
+    /// DATA LOSS: recover although the files of nodes are missing that may have newer writes than
+    /// the others.
     #[arg(long, requires = "recover")]
     pub(crate) accept_loss: bool,
 }
@@ -116,8 +126,9 @@ pub(crate) struct MountArgs {
     pub(crate) dir: PathBuf,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
-    /// At the first mount: join the cluster with an invitation, and write the cluster file. `penstock admin access invite client` prints the
-    /// whole command. Has no effect if the file exists.
+    /// At the first mount: join the cluster with an invitation, and write the cluster file.
+    /// `penstock admin access invite client` prints the whole command. Has no effect if the file
+    /// exists.
     #[arg(
         long,
         value_name = "TOKEN",
@@ -128,15 +139,16 @@ pub(crate) struct MountArgs {
     /// Mount options, separated by commas. `-o help` lists them.
     #[arg(short, value_name = "OPTIONS", default_value = "")]
     pub(crate) options: String,
-    /// Let this version of the program serve the mount at DIR from now on. Programs that use it wait for a moment, and notice
-    /// nothing else. All other options stay as they were.
+    /// Let this version of the program serve the mount at DIR from now on. Programs that use it
+    /// wait for a moment, and notice nothing else. All other options stay as they were.
     #[arg(long)]
     pub(crate) replace: bool,
     /// Stay in the foreground. Ctrl-C unmounts.
     #[arg(long)]
     pub(crate) foreground: bool,
-    /// With --foreground, for containers: share the mount with the other processes that use this directory, so that it outlives each of
-    /// them. The newest one serves it. SIGTERM unmounts only if there is no other one.
+    /// With --foreground, for containers: share the mount with the other processes that use this
+    /// directory, so that it outlives each of them. The newest one serves it. SIGTERM unmounts only
+    /// if there is no other one.
     #[arg(long, value_name = "DIR", conflicts_with = "replace")]
     pub(crate) holders: Option<PathBuf>,
     /// With --foreground: create this file when the mount answers, for a readiness probe.
@@ -151,8 +163,9 @@ pub(crate) struct MountArgs {
     /// How to transfer data to and from the storage nodes.
     #[arg(long, value_enum, default_value_t)]
     pub(crate) transport: Transport,
-    /// The log file. At 16 MiB its content moves to FILE.old [default: /var/log/penstock/mount-DIR.log; for users other
-    /// than root ~/.local/state/penstock/mount-DIR.log; with --foreground standard error].
+    /// The log file. At 16 MiB its content moves to FILE.old [default:
+    /// /var/log/penstock/mount-DIR.log; for users other than root
+    /// ~/.local/state/penstock/mount-DIR.log; with --foreground standard error].
     #[arg(long, value_name = "FILE")]
     pub(crate) log_file: Option<PathBuf>,
 }
@@ -161,8 +174,8 @@ pub(crate) struct MountArgs {
 pub(crate) struct UmountArgs {
     /// The mount point.
     pub(crate) dir: PathBuf,
-    /// Detach the mount point immediately, even if it is in use or the mount process is dead. DATA LOSS: this does not wait
-    /// for data, and reports no errors.
+    /// Detach the mount point immediately, even if it is in use or the mount process is dead. DATA
+    /// LOSS: this does not wait for data, and reports no errors.
     #[arg(long)]
     pub(crate) lazy: bool,
 }
@@ -188,7 +201,8 @@ pub(crate) struct DataArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Start the cluster, mount it, and check that it works. Creates a new cluster if there is none.
+    /// Start the cluster, mount it, and check that it works. Creates a new cluster if there is
+    /// none.
     Up(DevUpArgs),
     /// Show the name, process id, address and state of each service.
     Status {
@@ -249,16 +263,16 @@ pub(crate) struct DevUpArgs {
     /// The number of chains in a new cluster [default: two per storage node].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) chains: Option<u32>,
-    /// Also start a mover, and a bucket to play with: the files in DIR/bucket appear at /bucket in the mount. Needs
-    /// the program penstock-mover, which `scripts/up --bucket` builds.
+    /// Also start a mover, and a bucket to play with: the files in DIR/bucket appear at /bucket in
+    /// the mount. Needs the program penstock-mover, which `scripts/up --bucket` builds.
     #[arg(long)]
     pub(crate) bucket: bool,
-    /// Let every user of this machine who reaches the services use the cluster. Otherwise each process has a key, and
-    /// only these processes can connect.
+    /// Let every user of this machine who reaches the services use the cluster. Otherwise each
+    /// process has a key, and only these processes can connect.
     #[arg(long)]
     pub(crate) open: bool,
-    /// How the mount transfers data to and from the storage nodes. An existing cluster keeps its choice unless this is
-    /// given [default: tcp].
+    /// How the mount transfers data to and from the storage nodes. An existing cluster keeps its
+    /// choice unless this is given [default: tcp].
     #[arg(long, value_enum)]
     pub(crate) transport: Option<Transport>,
     /// The store for the namespace [default: chains].
@@ -281,11 +295,12 @@ pub(crate) struct DevUpArgs {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Transport {
-    /// Shared memory with servers of the same user on the same machine, RDMA with others if both sides have a card, or
-    /// else TCP.
+    /// Shared memory with servers of the same user on the same machine, RDMA with others if both
+    /// sides have a card, or else TCP.
     #[default]
     Auto,
-    /// RDMA with all servers that have a card, also on the same machine, TCP with others. Requires a card.
+    /// RDMA with all servers that have a card, also on the same machine, TCP with others. Requires
+    /// a card.
     Rdma,
     /// Shared memory with servers of the same user on the same machine, TCP with others.
     Shm,

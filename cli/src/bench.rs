@@ -1,5 +1,5 @@
-//! `penstock bench`: measures parts of the system on this machine and compares them with fio on the same disk. The
-//! crate `measure` contains what the benchmarks share.
+//! `penstock bench`: measures parts of the system on this machine and compares them with fio on the
+//! same disk. The crate `measure` contains what the benchmarks share.
 
 mod access;
 mod chain;
@@ -30,8 +30,8 @@ pub(crate) async fn run(env: &Env, args: BenchArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Runs `work` with the servers in `scratch`. In every case, also after Ctrl-C, stops the servers and removes the
-/// directory.
+/// Runs `work` with the servers in `scratch`. In every case, also after Ctrl-C, stops the servers
+/// and removes the directory.
 async fn on_servers<T>(
     env: &Env,
     scratch: Scratch,

@@ -1,5 +1,5 @@
-//! A connection to the managers of a cluster, for short commands. It has less overhead than a full client: no session,
-//! and no continuous updates of the routing map.
+//! A connection to the managers of a cluster, for short commands. It has less overhead than a full
+//! client: no session, and no continuous updates of the routing map.
 
 use std::{
     collections::BTreeMap,
@@ -42,7 +42,8 @@ pub(crate) struct ClusterArgs {
     pub(crate) cluster: Option<PathBuf>,
 }
 
-/// The directory of each server is below this one, and has the name of its role. The units for systemd use it too.
+/// The directory of each server is below this one, and has the name of its role. The units for
+/// systemd use it too.
 pub(crate) const SERVERS_DIR: &str = "/var/lib/penstock";
 /// The usual place of the cluster file of a mount.
 pub(crate) const MOUNT_FILE: &str = "/etc/penstock/cluster.toml";
@@ -251,7 +252,8 @@ impl Cluster {
     }
 }
 
-/// Connects a full client, for commands that need files or sessions. End its session, and then trigger the shutdown.
+/// Connects a full client, for commands that need files or sessions. End its session, and then
+/// trigger the shutdown.
 pub(crate) async fn connect(env: &Env, file: &Path) -> anyhow::Result<(Client, Shutdown)> {
     connect_client(env, file, false).await
 }
@@ -295,7 +297,8 @@ pub(crate) fn load(path: &Path) -> anyhow::Result<ClusterConfig> {
     Ok(config)
 }
 
-/// The cluster file that the command should use: the given one, that of the development cluster in this directory, or a usual one.
+/// The cluster file that the command should use: the given one, that of the development cluster in
+/// this directory, or a usual one.
 pub(crate) fn file(args: &ClusterArgs) -> anyhow::Result<PathBuf> {
     let first = format!("{SERVERS_DIR}/mgmtd/{}", role::OPERATOR_FILE);
     file_or(args, &["/etc/penstock/admin.toml", &first, MOUNT_FILE])

@@ -1,5 +1,5 @@
-//! The command line. clap rejects unknown flags with exit code 2 and suggests the nearest valid one. Most users read
-//! these help texts first, so they explain the terms and give examples.
+//! The command line. clap rejects unknown flags with exit code 2 and suggests the nearest valid
+//! one. Most users read these help texts first, so they explain the terms and give examples.
 
 use std::path::PathBuf;
 
@@ -45,7 +45,8 @@ Exit codes: 0 success, 1 failure, 2 wrong usage.";
 #[derive(Debug, Parser)]
 #[command(name = "penstock", version, after_help = EXAMPLES, propagate_version = true)]
 pub(crate) struct Args {
-    /// Run in a new session, so that Ctrl-C and the hang-up of the terminal do not reach this process.
+    /// Run in a new session, so that Ctrl-C and the hang-up of the terminal do not reach this
+    /// process.
     #[arg(long, global = true, hide = true)]
     pub(crate) new_session: bool,
     /// End when this process ends. It must be the parent process.
@@ -77,7 +78,8 @@ pub(crate) enum Command {
     Bench(BenchArgs),
     /// Mount the file system at a directory.
     Mount(MountArgs),
-    /// Unmount the file system. Returns when all data has been written, and fails if some could not be written.
+    /// Unmount the file system. Returns when all data has been written, and fails if some could not
+    /// be written.
     Umount(UmountArgs),
     /// Run a cluster manager. Managers monitor the nodes and assign replicas to disks.
     Mgmtd(MgmtdArgs),

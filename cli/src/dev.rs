@@ -1,8 +1,9 @@
 //! `penstock dev`: runs a whole cluster on this machine, with one process per service.
 //!
-//! All files of a cluster are below one directory. `dev.json` there lists its services and their processes. A process
-//! is identified by its id and its start time, so that a signal never reaches another process that got the same id
-//! later. A lock file ensures that only one `dev` command runs at a time.
+//! All files of a cluster are below one directory. `dev.json` there lists its services and their
+//! processes. A process is identified by its id and its start time, so that a signal never reaches
+//! another process that got the same id later. A lock file ensures that only one `dev` command runs
+//! at a time.
 
 mod bucket;
 mod chains;

@@ -1,5 +1,5 @@
-//! Errors of commands. The exit code is 1, or 2 for wrong usage. The message is a single line "what: why; what to do",
-//! which `anyhow` contexts build from the outside in.
+//! Errors of commands. The exit code is 1, or 2 for wrong usage. The message is a single line
+//! "what: why; what to do", which `anyhow` contexts build from the outside in.
 
 use std::fmt;
 
@@ -20,7 +20,8 @@ impl fmt::Display for Usage {
 
 impl std::error::Error for Usage {}
 
-/// The output of this command, or another process of it, has said what is wrong. Contains the exit code.
+/// The output of this command, or another process of it, has said what is wrong. Contains the exit
+/// code.
 #[derive(Debug)]
 pub(crate) struct SaidElsewhere(pub(crate) u8);
 
@@ -43,8 +44,8 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// The whole chain of causes in one line. Some libraries include the cause in their own message; repetitions are
-/// omitted.
+/// The whole chain of causes in one line. Some libraries include the cause in their own message;
+/// repetitions are omitted.
 pub(crate) fn text(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {

@@ -1,4 +1,5 @@
-//! `penstock snapshot`, `clone`, `trash` and `fileset`. They work on paths in a mount, with the rights of their user.
+//! `penstock snapshot`, `clone`, `trash` and `fileset`. They work on paths in a mount, with the
+//! rights of their user.
 
 pub(crate) mod args;
 mod ioctl;

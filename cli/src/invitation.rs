@@ -5,7 +5,8 @@ use std::{fmt, str::FromStr};
 use net::protection::SecretKey;
 use types::access::split_address;
 
-/// What `penstock admin access invite` prints: a key that works once, and the addresses of the managers.
+/// What `penstock admin access invite` prints: a key that works once, and the addresses of the
+/// managers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Invitation {
     pub(crate) key: SecretKey,

@@ -1,5 +1,5 @@
-//! `--data DIR` and `--join TOKEN`: a server that needs no configuration file of its own. Its directory has `config.toml`,
-//! its `key`, and `data`.
+//! `--data DIR` and `--join TOKEN`: a server that needs no configuration file of its own. Its
+//! directory has `config.toml`, its `key`, and `data`.
 
 pub(crate) mod manager;
 pub(crate) mod options;
@@ -37,10 +37,12 @@ const NEEDS_PORT: &str = "--listen: others must find this manager again, so it n
 const ADMIN_PORTS_AFTER: u16 = 10;
 /// The file with the settings, in the directory of the server.
 pub(crate) const CONFIG: &str = "config.toml";
-/// The file with a new key until the managers have accepted it. So a file `key` always means that the server has joined.
+/// The file with a new key until the managers have accepted it. So a file `key` always means that
+/// the server has joined.
 const JOINING_KEY: &str = "key.joining";
 
-/// Creates the directory of a server that starts for the first time, with an invitation. Does nothing later.
+/// Creates the directory of a server that starts for the first time, with an invitation. Does
+/// nothing later.
 pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::Result<()> {
     let (Some(dir), false) = (&args.data, args.print_config) else {
         return Ok(());
@@ -136,7 +138,8 @@ fn base_config(dir: &Path, role: Role, node: NodeId, listen: &str) -> anyhow::Re
     Ok(table)
 }
 
-/// Writes the configuration of a metadata server whose directory was lost. `key` is the file with its new key, unless the cluster is open.
+/// Writes the configuration of a metadata server whose directory was lost. `key` is the file with
+/// its new key, unless the cluster is open.
 pub(crate) fn configure_restored(
     dir: &Path,
     node: NodeId,
@@ -179,7 +182,8 @@ fn check_entry(entry: &Principal, role: Role, dir: &Path) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Makes a key for a mount, joins with it, and writes the cluster file. Does nothing if the file exists.
+/// Makes a key for a mount, joins with it, and writes the cluster file. Does nothing if the file
+/// exists.
 pub(crate) async fn as_client(
     env: &Env,
     invitation: &Invitation,
@@ -246,7 +250,8 @@ pub(crate) fn setting(dir: &Path, name: &str) -> Option<PathBuf> {
     (!path.is_empty()).then(|| path.into())
 }
 
-/// Refuses to start a server that has joined and has lost its key. It would make a key that no other process accepts.
+/// Refuses to start a server that has joined and has lost its key. It would make a key that no
+/// other process accepts.
 fn check_key(dir: &Path, file: &Path, role: Role) -> anyhow::Result<()> {
     if setting(dir, "key").is_some_and(|key| key == file) && !file.exists() {
         bail!(
@@ -318,7 +323,8 @@ fn managers(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Resu
     Ok(MgmtdClient::of_file(env, config)?)
 }
 
-/// The address of this machine that the managers can probably reach, with the usual port if that is free now.
+/// The address of this machine that the managers can probably reach, with the usual port if that is
+/// free now.
 fn free_address(role: Role, managers: &[String]) -> anyhow::Result<String> {
     let manager = managers
         .first()

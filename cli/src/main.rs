@@ -1,7 +1,9 @@
-//! The program `penstock`: all server roles, the mount, a whole cluster on one machine, and the commands for operators.
+//! The program `penstock`: all server roles, the mount, a whole cluster on one machine, and the
+//! commands for operators.
 //!
-//! Exit codes are a stable interface: 0 success, 1 failure, 2 wrong usage (an unknown flag, configuration key or name).
-//! Results are printed to standard output, everything else to standard error.
+//! Exit codes are a stable interface: 0 success, 1 failure, 2 wrong usage (an unknown flag,
+//! configuration key or name). Results are printed to standard output, everything else to standard
+//! error.
 
 mod admin;
 mod args;
@@ -96,7 +98,8 @@ fn main() -> ExitCode {
 fn end_with(parent: u32, command: &Command) -> anyhow::Result<()> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
     let signal = match command {
-        // It has data that programs have written (protocol DU12). With other holders, it must not unmount, and they have that data.
+        // It has data that programs have written (protocol DU12). With other holders, it must not
+        // unmount, and they have that data.
         Command::Mount(args) if args.serve && args.holders.is_none() => Signal::TERM,
         _ => Signal::KILL,
     };

@@ -1,4 +1,5 @@
-//! What is generated from the command line: completions for shells, manual pages, and the reference in the book.
+//! What is generated from the command line: completions for shells, manual pages, and the reference
+//! in the book.
 
 use std::{io::Write as _, path::Path};
 

@@ -1,11 +1,13 @@
 //! `penstock mount` and `penstock umount`.
 //!
-//! Without `--foreground` the command starts itself again in the foreground, in a session of its own, and waits for one
-//! line on the standard output of that process: `ready`, or the reason why it cannot mount. So the command ends only
-//! when the file system answers. The process logs to a file (`mount_log`).
+//! Without `--foreground` the command starts itself again in the foreground, in a session of its
+//! own, and waits for one line on the standard output of that process: `ready`, or the reason why
+//! it cannot mount. So the command ends only when the file system answers. The process logs to a
+//! file (`mount_log`).
 //!
-//! In the foreground, two processes run: one serves the mount (`serving`), and the other one replaces it if it dies
-//! (`holder`). With `--holders`, holders in several containers do that for each other (`shared`).
+//! In the foreground, two processes run: one serves the mount (`serving`), and the other one
+//! replaces it if it dies (`holder`). With `--holders`, holders in several containers do that for
+//! each other (`shared`).
 
 use std::{
     ffi::OsStr,
@@ -107,7 +109,8 @@ fn background(args: &MountArgs, cluster: &Path) -> anyhow::Result<()> {
         Some((path, file)) => (Some(path), file.descriptor()?.into()),
         None => (None, Stdio::null()),
     };
-    // Absolute paths, and the root as working directory: a daemon must not keep a directory of the user busy.
+    // Absolute paths, and the root as working directory: a daemon must not keep a directory of the
+    // user busy.
     let mut child = Command::new(program)
         .args(["--new-session", "mount", "--foreground"])
         .arg(&point)

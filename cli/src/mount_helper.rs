@@ -1,11 +1,13 @@
-//! `mount.penstock`, which mount(8) and fstab call for file systems of type `penstock`, and `umount.fuse`, which umount(8) calls.
+//! `mount.penstock`, which mount(8) and fstab call for file systems of type `penstock`, and
+//! `umount.fuse`, which umount(8) calls.
 //!
-//! mount(8) runs `mount.penstock SPEC DIR [-sfnv] [-o OPTIONS]`, where SPEC is the cluster file. This module rewrites
-//! that to `penstock mount`. It drops options that are only for mount(8) or systemd. `penstock mount` gets the others
-//! and refuses unknown ones.
+//! mount(8) runs `mount.penstock SPEC DIR [-sfnv] [-o OPTIONS]`, where SPEC is the cluster file.
+//! This module rewrites that to `penstock mount`. It drops options that are only for mount(8) or
+//! systemd. `penstock mount` gets the others and refuses unknown ones.
 //!
-//! umount(8) runs `umount.fuse DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`. For root it usually does not find out the subtype, so a helper with
-//! the name `umount.fuse.penstock` would not be called. So this one gets all FUSE mounts, and gives those of others back to umount(8).
+//! umount(8) runs `umount.fuse DIR [-flnrv] [-N NAMESPACE] [-t TYPE]`. For root it usually does not
+//! find out the subtype, so a helper with the name `umount.fuse.penstock` would not be called. So
+//! this one gets all FUSE mounts, and gives those of others back to umount(8).
 
 use std::{ffi::OsString, path::Path};
 

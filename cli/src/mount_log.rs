@@ -1,7 +1,9 @@
-//! Chooses the log file of a mount: the one that `--log-file` names, or a default file for each mount point.
+//! Chooses the log file of a mount: the one that `--log-file` names, or a default file for each
+//! mount point.
 //!
-//! root: `/var/log/penstock/`; others: `$XDG_STATE_HOME/penstock/`, which is `~/.local/state/penstock/` by default. The
-//! file of `/mnt/data` is `mount-mnt-data.log`. Only its owner can read it, because it names files and programs.
+//! root: `/var/log/penstock/`; others: `$XDG_STATE_HOME/penstock/`, which is
+//! `~/.local/state/penstock/` by default. The file of `/mnt/data` is `mount-mnt-data.log`. Only its
+//! owner can read it, because it names files and programs.
 
 use std::{
     hash::{DefaultHasher, Hasher as _},
@@ -16,12 +18,12 @@ use crate::out;
 
 /// The log directory of root.
 const SYSTEM_DIR: &str = "/var/log/penstock";
-/// The maximum length of the mount point in the name of a log file. A longer path is truncated at its start, and a hash
-/// of the whole path is added.
+/// The maximum length of the mount point in the name of a log file. A longer path is truncated at
+/// its start, and a hash of the whole path is added.
 const NAME_MAX: usize = 200;
 
-/// Opens the log of the mount at `point`. Returns `None` if the default file cannot be opened; the mount then works
-/// without a log.
+/// Opens the log of the mount at `point`. Returns `None` if the default file cannot be opened; the
+/// mount then works without a log.
 ///
 /// # Errors
 /// When the file that `--log-file` names cannot be opened.

@@ -1,5 +1,5 @@
-//! The mounts of this machine, from the kernel's list. Reading the list does not touch the file systems in it, so it
-//! does not wait for a mount whose process is dead or hangs.
+//! The mounts of this machine, from the kernel's list. Reading the list does not touch the file
+//! systems in it, so it does not wait for a mount whose process is dead or hangs.
 
 use std::{
     io,
@@ -31,7 +31,8 @@ impl MountEntry {
                 .any(|name| name.contains("penstock"))
     }
 
-    /// Checks that a socket leads to a process of root or of the user who has mounted. Every user can make a socket with any name.
+    /// Checks that a socket leads to a process of root or of the user who has mounted. Every user
+    /// can make a socket with any name.
     pub(crate) fn check_server(&self, socket: impl AsFd) -> anyhow::Result<()> {
         let owner = rustix::net::sockopt::socket_peercred(socket)?.uid;
         anyhow::ensure!(
@@ -43,15 +44,16 @@ impl MountEntry {
         Ok(())
     }
 
-    /// Whether the same file system is mounted at another directory too, so that it outlives this mount.
+    /// Whether the same file system is mounted at another directory too, so that it outlives this
+    /// mount.
     pub(crate) fn has_other_mounts(&self) -> io::Result<bool> {
         let same = all()?.into_iter().filter(|it| it.device == self.device);
         Ok(same.count() > 1)
     }
 }
 
-/// The topmost file system that is mounted at `point`, which must be absolute and without symbolic links, as `absolute`
-/// returns it.
+/// The topmost file system that is mounted at `point`, which must be absolute and without symbolic
+/// links, as `absolute` returns it.
 ///
 /// # Errors
 /// When the kernel's list cannot be read.
@@ -68,8 +70,8 @@ fn all() -> io::Result<Vec<MountEntry>> {
     Ok(parse(&std::fs::read_to_string("/proc/self/mountinfo")?))
 }
 
-/// Makes `path` absolute. Resolves symbolic links only in its parent, because the system returns errors for the last
-/// part when that is a dead mount.
+/// Makes `path` absolute. Resolves symbolic links only in its parent, because the system returns
+/// errors for the last part when that is a dead mount.
 ///
 /// # Errors
 /// When the parent does not exist.

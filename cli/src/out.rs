@@ -1,5 +1,5 @@
-//! Prints output: results to standard output; warnings and errors to standard error, with the name of the program. A
-//! closed standard output (`penstock status | head`) is not an error.
+//! Prints output: results to standard output; warnings and errors to standard error, with the name
+//! of the program. A closed standard output (`penstock status | head`) is not an error.
 
 use std::io::Write as _;
 
@@ -15,7 +15,8 @@ pub(crate) fn say(line: &str) {
         .is_err();
 }
 
-/// Prints one line of progress to standard error, for commands whose standard output contains only the result.
+/// Prints one line of progress to standard error, for commands whose standard output contains only
+/// the result.
 pub(crate) fn progress(line: &str) {
     // Ignore a closed standard error.
     let _closed = writeln!(std::io::stderr().lock(), "{line}").is_err();

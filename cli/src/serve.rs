@@ -1,4 +1,5 @@
-//! Runs the server of one role: reads its configuration, starts logging, and serves until SIGTERM or Ctrl-C.
+//! Runs the server of one role: reads its configuration, starts logging, and serves until SIGTERM
+//! or Ctrl-C.
 
 use std::{
     os::unix::process::CommandExt as _,
@@ -26,7 +27,8 @@ use crate::{
     join, out,
 };
 
-/// The program of the mover. It is a program of its own, because its libraries take longer to compile than all others.
+/// The program of the mover. It is a program of its own, because its libraries take longer to
+/// compile than all others.
 const MOVER: &str = "penstock-mover";
 /// The program of a metadata server on FoundationDB. It does not start without the client library.
 const META_FDB: &str = "penstock-meta-fdb";
@@ -139,7 +141,8 @@ fn file(args: &ServeArgs) -> Option<PathBuf> {
     args.config.clone().or(below)
 }
 
-/// Reads the configuration of a server. Returns `None` if the command was only to print it, or to prepare its directory.
+/// Reads the configuration of a server. Returns `None` if the command was only to print it, or to
+/// prepare its directory.
 fn configure<R: role::Role>(args: &ServeArgs) -> anyhow::Result<Option<(R, Settings<R>)>> {
     let file = file(args);
     let (config, settings) = match Settings::<R>::load(file.as_deref()) {

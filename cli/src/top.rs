@@ -26,7 +26,8 @@ use crate::{
 
 /// How often the screen is renewed.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After this time, each client has learned that it is watched, and has sent a report with its quotas.
+/// After this time, each client has learned that it is watched, and has sent a report with its
+/// quotas.
 const SETTLED: Duration = Duration::from_secs(14);
 /// The rows of each table if the output is no terminal.
 const ROWS: usize = 10;
@@ -47,7 +48,8 @@ Examples:
 pub(crate) struct TopArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Watch for 14 s, print the tables, and exit. This is the default if the output is no terminal.
+    /// Watch for 14 s, print the tables, and exit. This is the default if the output is no
+    /// terminal.
     #[arg(long)]
     once: bool,
     /// The same as JSON.

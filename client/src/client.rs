@@ -1,8 +1,8 @@
-//! Everything that a client process uses: its network endpoint, the routing map, the namespace, the chunks, and its
-//! session.
+//! Everything that a client process uses: its network endpoint, the routing map, the namespace, the
+//! chunks, and its session.
 //!
-//! The session tells the manager that this client is alive (protocol M7). After it has expired, the metadata servers
-//! end the client's write sessions.
+//! The session tells the manager that this client is alive (protocol M7). After it has expired, the
+//! metadata servers end the client's write sessions.
 
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
@@ -37,7 +37,8 @@ use crate::{
     usage::{Reporter, Usage},
 };
 
-/// The most unused buffers that are kept for a while after a burst, such as the save of a checkpoint.
+/// The most unused buffers that are kept for a while after a burst, such as the save of a
+/// checkpoint.
 const BURST_BYTES_MAX: usize = 512 << 20;
 /// Pause after a failed renewal, so that several attempts fit into the 60 s of a session.
 const RENEW_AGAIN: Duration = Duration::from_secs(2);
@@ -45,7 +46,8 @@ const RENEW_AGAIN: Duration = Duration::from_secs(2);
 const RENEW_WATCHED: Duration = Duration::from_secs(2);
 /// How long the manager may take to end a session.
 const END_LIMIT: Duration = Duration::from_secs(2);
-/// The buffers of a burst are freed when they were not used for this time, or at most for twice as long.
+/// The buffers of a burst are freed when they were not used for this time, or at most for twice as
+/// long.
 const BUFFERS_AGE: Duration = Duration::from_secs(30);
 
 /// Options of a client.
@@ -57,7 +59,8 @@ pub struct ClientOptions {
     pub mount_point: String,
     /// How long the manager may take to send the first map.
     pub connect_limit: Duration,
-    /// Unused buffers that are kept for later reads and writes, in bytes. After a burst, 16 times as much is kept for up to a minute.
+    /// Unused buffers that are kept for later reads and writes, in bytes. After a burst, 16 times
+    /// as much is kept for up to a minute.
     pub free_buffer_bytes: usize,
     /// The available transports.
     pub transports: Transports,
@@ -65,12 +68,13 @@ pub struct ClientOptions {
     pub net: NetConfig,
     /// Time limits of reads and writes.
     pub storage: StorageOptions,
-    /// What the previous process has left behind, and what it leaves to the next process. Both are the same client for
-    /// the cluster.
+    /// What the previous process has left behind, and what it leaves to the next process. Both are
+    /// the same client for the cluster.
     pub handover: Handover,
     /// The cluster file. A client without a key uses one that appears there later (protocol AU19).
     pub cluster_file: Option<PathBuf>,
-    /// The client opens no session at the manager, so the key of a viewer is enough. It must not open or lock files.
+    /// The client opens no session at the manager, so the key of a viewer is enough. It must not
+    /// open or lock files.
     pub only_views: bool,
 }
 
@@ -118,7 +122,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a cluster: opens a session, which is renewed until shutdown, and waits for a first map.
+    /// Connects to a cluster: opens a session, which is renewed until shutdown, and waits for a
+    /// first map.
     ///
     /// # Errors
     /// When no manager has sent a map within `options.connect_limit`.
@@ -203,7 +208,8 @@ impl Client {
         })
     }
 
-    /// Ends the session, so that other clients do not wait until it expires. The client must not be used afterwards.
+    /// Ends the session, so that other clients do not wait until it expires. The client must not be
+    /// used afterwards.
     pub fn end_session<'a>(&'a self) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let deadline = self.env.now() + END_LIMIT;
@@ -253,7 +259,8 @@ fn own_id(handover: &Handover, endpoint: &Endpoint) -> ClientId {
     id
 }
 
-/// Adds the key of a client to its transports. A client of real servers that has none can get one later.
+/// Adds the key of a client to its transports. A client of real servers that has none can get one
+/// later.
 fn protected(transports: Transports, config: &ClusterConfig) -> Result<Transports, Status> {
     let later = || {
         transports
@@ -278,7 +285,8 @@ async fn first_map(env: &Env, routing: &RoutingCache, deadline: Instant) -> Resu
     ))
 }
 
-/// Renews the session, and notes when, so that the next process knows whether the locks of this client still exist.
+/// Renews the session, and notes when, so that the next process knows whether the locks of this
+/// client still exist.
 struct Renewals {
     env: Env,
     mgmtd: MgmtdClient,

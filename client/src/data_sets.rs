@@ -1,6 +1,8 @@
-//! What any user can do with data sets and uploads: load files, refresh them, and wait until files are in the bucket (protocol DS25).
+//! What any user can do with data sets and uploads: load files, refresh them, and wait until files
+//! are in the bucket (protocol DS25).
 //!
-//! Paths begin at the top of the client's tree. Symbolic links are not followed. None of these operations has a time limit.
+//! Paths begin at the top of the client's tree. Symbolic links are not followed. None of these
+//! operations has a time limit.
 
 use std::time::Duration;
 
@@ -70,7 +72,8 @@ pub struct Arrived {
     pub target: String,
     /// The files that are in the bucket as they are here.
     pub files: u64,
-    /// The other files. When there are none, the objects of removed files that are still in the bucket.
+    /// The other files. When there are none, the objects of removed files that are still in the
+    /// bucket.
     pub waiting: u64,
     /// The keys of symbolic links and special files, which are not uploaded.
     pub left_out: Vec<String>,
@@ -79,7 +82,8 @@ pub struct Arrived {
 }
 
 impl Client {
-    /// Lets a mover look in the bucket for a name that a directory of a data set lacks. Returns whether it may exist now (protocol DS21).
+    /// Lets a mover look in the bucket for a name that a directory of a data set lacks. Returns
+    /// whether it may exist now (protocol DS21).
     pub async fn look_in_bucket(&self, directory: InodeId, name: &[u8]) -> bool {
         let Ok(name) = String::from_utf8(name.to_vec()) else {
             return false;
@@ -140,11 +144,12 @@ impl Client {
         last.ok_or_else(|| Status::new(StatusCode::InvalidArgument, message))
     }
 
-    /// Lists the part of the bucket again that belongs to a path, and returns what was found. With `applies`, the files are changed.
+    /// Lists the part of the bucket again that belongs to a path, and returns what was found. With
+    /// `applies`, the files are changed.
     ///
     /// # Errors
-    /// When the bucket fails; `NotPermitted` for a user, unless the data set is uploaded too; `Conflict` if many objects have vanished and
-    /// the mode is not `Force`.
+    /// When the bucket fails; `NotPermitted` for a user, unless the data set is uploaded too;
+    /// `Conflict` if many objects have vanished and the mode is not `Force`.
     pub async fn refresh(
         &self,
         who: &Identity,
@@ -169,7 +174,8 @@ impl Client {
         Ok(task.await?.listing)
     }
 
-    /// Lets the movers store all files of data sets at a path. `progress` is called when they are counted, and after each chunk.
+    /// Lets the movers store all files of data sets at a path. `progress` is called when they are
+    /// counted, and after each chunk.
     ///
     /// # Errors
     /// When the bucket or the movers fail; `AccessDenied` if the user may not read everything.
@@ -233,10 +239,12 @@ impl Client {
         pages.try_flatten().boxed()
     }
 
-    /// Waits until all files at a path are in the bucket. For a whole data set, it also waits until the objects of removed files are gone. `progress` is called once a second.
+    /// Waits until all files at a path are in the bucket. For a whole data set, it also waits until
+    /// the objects of removed files are gone. `progress` is called once a second.
     ///
     /// # Errors
-    /// `InvalidArgument` if the path is not uploaded; `Conflict` if one of the files cannot be uploaded; `AccessDenied`.
+    /// `InvalidArgument` if the path is not uploaded; `Conflict` if one of the files cannot be
+    /// uploaded; `AccessDenied`.
     pub async fn wait_for_upload(
         &self,
         who: &Identity,
@@ -294,14 +302,16 @@ impl Client {
             arrived.waiting += page.len().saturating_sub(done) as u64;
             arrived.failure = reply.failure;
         }
-        // Removals wait for all files of the data set, so a part of it could wait for ever beside an open file.
+        // Removals wait for all files of the data set, so a part of it could wait for ever beside
+        // an open file.
         if part.is_empty() && arrived.waiting == 0 {
             arrived.waiting = self.removed_files(who, directory).await?.len() as u64;
         }
         Ok(arrived)
     }
 
-    /// The objects of a data set whose files programs have removed or renamed, by their keys (protocol DS26).
+    /// The objects of a data set whose files programs have removed or renamed, by their keys
+    /// (protocol DS26).
     ///
     /// # Errors
     /// When no metadata server answers; `AccessDenied`.
@@ -324,7 +334,8 @@ impl Client {
         Ok(removed)
     }
 
-    /// The innermost uploaded directory on a path, its state, the rest of the path as the beginning of keys, and what the path leads to.
+    /// The innermost uploaded directory on a path, its state, the rest of the path as the beginning
+    /// of keys, and what the path leads to.
     async fn upload_of(
         &self,
         who: &Identity,

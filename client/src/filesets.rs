@@ -1,6 +1,8 @@
-//! Snapshots, clones and the trash, by paths. The commands, and the Rust and Python libraries, all use this.
+//! Snapshots, clones and the trash, by paths. The commands, and the Rust and Python libraries, all
+//! use this.
 //!
-//! Each request is about one directory and does a bounded amount of work. This module repeats them until a whole tree is done.
+//! Each request is about one directory and does a bounded amount of work. This module repeats them
+//! until a whole tree is done.
 
 mod snapshots;
 mod trash;
@@ -42,7 +44,8 @@ pub struct FilesetRequest {
 impl FilesetRequest {
     /// Returns a secret that stands for the directory in the next request for a clone.
     pub const NAME_SOURCE: u16 = 0;
-    /// The size of the argument of the ioctl. It begins with the request, and afterwards with a `Result<Vec<u8>, Status>`.
+    /// The size of the argument of the ioctl. It begins with the request, and afterwards with a
+    /// `Result<Vec<u8>, Status>`.
     pub const IOCTL_BYTES: usize = (16 << 10) - 8;
     /// The type and the number of the ioctl.
     pub const IOCTL: (u8, u8) = (b'p', 0xf5);
@@ -50,7 +53,8 @@ impl FilesetRequest {
 
 /// How requests get to a client of the cluster.
 pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
-    /// Returns the encoded response. Fails with `NotFound` or `NotDirectory` if the path leads to no directory.
+    /// Returns the encoded response. Fails with `NotFound` or `NotDirectory` if the path leads to
+    /// no directory.
     fn send<'a>(
         &'a self,
         directory: &'a Path,
@@ -92,10 +96,12 @@ impl Filesets {
         self.ask::<GetFileset>(top, &()).await
     }
 
-    /// Chooses the table to which the files of a fileset are converted in the background. With `None`, they stay as they are.
+    /// Chooses the table to which the files of a fileset are converted in the background. With
+    /// `None`, they stay as they are.
     ///
     /// # Errors
-    /// `NotPermitted` unless the caller is root; `InvalidArgument` if there is no such fileset or table.
+    /// `NotPermitted` unless the caller is root; `InvalidArgument` if there is no such fileset or
+    /// table.
     pub async fn set_conversion(
         &self,
         top: &Path,
@@ -170,10 +176,12 @@ impl Filesets {
     }
 }
 
-/// The path of a directory, and the name after which a page of it begins. A request about the trash has nothing else.
+/// The path of a directory, and the name after which a page of it begins. A request about the trash
+/// has nothing else.
 type Page = TrashRequest;
 
-/// The order in which the pages of a tree are requested: all of a directory, and then the directories in it.
+/// The order in which the pages of a tree are requested: all of a directory, and then the
+/// directories in it.
 struct Pages {
     /// The length of the path of the top.
     depth: usize,

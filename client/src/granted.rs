@@ -1,6 +1,8 @@
-//! What a client knows of its own grant, and the capabilities that it shows to storage nodes and movers (protocol AU8, AU12 to AU14).
+//! What a client knows of its own grant, and the capabilities that it shows to storage nodes and
+//! movers (protocol AU8, AU12 to AU14).
 //!
-//! Nothing here is trusted: the servers decide. A capability that is missing or has ended only costs a request to a metadata server.
+//! Nothing here is trusted: the servers decide. A capability that is missing or has ended only
+//! costs a request to a metadata server.
 
 use std::{
     collections::HashMap,
@@ -18,7 +20,8 @@ use types::{
     status::{Status, StatusCode},
 };
 
-/// The capabilities of this many files are kept at least, and of twice as many at most. That takes about 17 MiB.
+/// The capabilities of this many files are kept at least, and of twice as many at most. That takes
+/// about 17 MiB.
 const GENERATION: usize = 200_000;
 
 /// The grant of this client's key, and the capabilities that it has got for files.
@@ -26,7 +29,8 @@ const GENERATION: usize = 200_000;
 pub struct Granted {
     grant: Mutex<Option<Arc<Grant>>>,
     top: OnceLock<InodeId>,
-    /// Whether servers ask for capabilities. It is the only thing that a client without a grant reads for each request.
+    /// Whether servers ask for capabilities. It is the only thing that a client without a grant
+    /// reads for each request.
     needs_capabilities: AtomicBool,
     capabilities: Mutex<Generations<Capability>>,
     /// For each layer, the file for which it was used last.
@@ -93,7 +97,8 @@ impl Granted {
         self.needs_capabilities.store(needs, Ordering::Relaxed);
     }
 
-    /// What a request shows that needs this right. `None` if a metadata server has to be asked for it.
+    /// What a request shows that needs this right. `None` if a metadata server has to be asked for
+    /// it.
     pub(crate) fn shown_for(&self, inode: InodeId, right: Right) -> Option<Option<Capability>> {
         if self.needs_capabilities() {
             self.capability(inode)
@@ -108,7 +113,8 @@ impl Granted {
         self.capabilities.lock().get(inode)
     }
 
-    /// Notes that layers are about to be used for a file. A metadata server needs to know that for their capabilities (protocol LY10).
+    /// Notes that layers are about to be used for a file. A metadata server needs to know that for
+    /// their capabilities (protocol LY10).
     pub(crate) fn note_layers(&self, file: InodeId, layers: impl Iterator<Item = InodeId>) {
         if self.needs_capabilities() {
             let mut files = self.files.lock();

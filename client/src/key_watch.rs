@@ -1,7 +1,8 @@
-//! A client that has started without a key uses one that appears in its cluster file (protocol AU19).
+//! A client that has started without a key uses one that appears in its cluster file
+//! (protocol AU19).
 //!
-//! It first renews its session with the new key, on connections of their own. So a file of another cluster, or a key
-//! with which this client could not work, changes nothing.
+//! It first renews its session with the new key, on connections of their own. So a file of another
+//! cluster, or a key with which this client could not work, changes nothing.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -1,10 +1,12 @@
 //! What this client may use again without asking the metadata servers (protocol LE1 to LE8).
 //!
-//! Each answer of a server comes with [`Since`]: when it was asked for. Code that keeps the answer asks [`MetaLeases::left`]
-//! before each use for how long it is still valid. A notice of a change makes everything invalid that was asked for before the notice arrived. So the
-//! answers themselves can lie in any table, and nothing has to find and remove them.
+//! Each answer of a server comes with [`Since`]: when it was asked for. Code that keeps the answer
+//! asks [`MetaLeases::left`] before each use for how long it is still valid. A notice of a change
+//! makes everything invalid that was asked for before the notice arrived. So the answers themselves
+//! can lie in any table, and nothing has to find and remove them.
 //!
-//! **Servers do not tell a client of its own changes.** It calls [`MetaLeases::changed`] when one has ended, before the program is told.
+//! **Servers do not tell a client of its own changes.** It calls [`MetaLeases::changed`] when one
+//! has ended, before the program is told.
 
 mod cuts;
 
@@ -34,11 +36,13 @@ pub use self::cuts::MaySend;
 use self::cuts::{Cuts, Moment};
 use crate::MetaClient;
 
-/// Facts share this number of slots by their hashes. A change makes all facts of its slot invalid, which only costs requests.
+/// Facts share this number of slots by their hashes. A change makes all facts of its slot invalid,
+/// which only costs requests.
 const SLOTS: usize = 1 << 16;
 /// The pause after a failed `Follow`.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long programs may use what a notice names, before this client gives up its term. By then, the server gives it another one.
+/// How long programs may use what a notice names, before this client gives up its term. By then,
+/// the server gives it another one.
 const NOTICE_LIMIT: Duration = TERM.saturating_add(Duration::from_millis(200));
 const _: () = assert!(exceeds(NOTICE_LIMIT, &[TERM, MARGIN]));
 /// How long the end of the leases may take. After that, other clients wait until the term is over.
@@ -59,8 +63,9 @@ pub struct Since {
 }
 
 impl Since {
-    /// The number of the last notice when it was asked for, for `MetaLeases::was_notified_since`. 0 if the answer may not be cached: it can be
-    /// from before a change of which this client was notified already.
+    /// The number of the last notice when it was asked for, for `MetaLeases::was_notified_since`. 0
+    /// if the answer may not be cached: it can be from before a change of which this client was
+    /// notified already.
     pub fn notified(self) -> u64 {
         if self.is_cacheable { self.notices } else { 0 }
     }
@@ -86,11 +91,13 @@ pub struct Reply<T> {
 
 /// Learns what other clients change.
 pub trait Listener: Send + Sync {
-    /// Returns when no program uses any more what these notices name. The result are those of the files that programs have open.
+    /// Returns when no program uses any more what these notices name. The result are those of the
+    /// files that programs have open.
     fn notified<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>>;
 
-    /// The server does not know any more what this client has asked for. It has to be asked again about files that are open, so that
-    /// it keeps them if they are removed. It may also wait for `MetaLeases::note_asked` and `note_reported`.
+    /// The server does not know any more what this client has asked for. It has to be asked again
+    /// about files that are open, so that it keeps them if they are removed. It may also wait for
+    /// `MetaLeases::note_asked` and `note_reported`.
     fn term_began(&self);
 }
 
@@ -103,7 +110,8 @@ enum Validity {
     Expected,
     /// Until this time, unless a notice or a new term has made them invalid.
     Leased(Instant),
-    /// For this long after they were asked for. A library client keeps the names of directories in this way.
+    /// For this long after they were asked for. A library client keeps the names of directories in
+    /// this way.
     Timed(Duration),
 }
 
@@ -169,7 +177,8 @@ impl MetaLeases {
         }
     }
 
-    /// Continues with the silence and the cut of the previous process, which no server knows, and lets the next process do the same.
+    /// Continues with the silence and the cut of the previous process, which no server knows, and
+    /// lets the next process do the same.
     pub(crate) fn kept_in(mut self, handover: &Handover) -> Self {
         self.handover = handover.clone();
         {
@@ -203,7 +212,8 @@ impl MetaLeases {
         self.state.lock().cuts.inherited_at(self.env.now())
     }
 
-    /// All data from before this term (`last_term`) is sent or discarded, so the next process need not know of earlier cuts.
+    /// All data from before this term (`last_term`) is sent or discarded, so the next process need
+    /// not know of earlier cuts.
     pub fn note_settled(&self, term: u64) {
         let state = self.state.lock();
         if state.term_began == term {
@@ -248,7 +258,8 @@ impl MetaLeases {
         (self.since(state.number), state.term)
     }
 
-    /// Takes the facts of a reply on which the server has granted no lease. They count like notices that have overtaken the reply.
+    /// Takes the facts of a reply on which the server has granted no lease. They count like notices
+    /// that have overtaken the reply.
     pub(crate) fn except(&self, facts: &[Fact]) {
         let mut state = self.state.lock();
         let number = state.next();
@@ -267,7 +278,8 @@ impl MetaLeases {
         }
     }
 
-    /// Uses answers again for this long after they were asked for. This is for a client that does not [`follow`](Self::follow) leases.
+    /// Uses answers again for this long after they were asked for. This is for a client that does
+    /// not [`follow`](Self::follow) leases.
     pub fn trust_for(&self, valid: Duration) {
         self.state.lock().validity = Validity::Timed(valid);
     }
@@ -306,8 +318,9 @@ impl MetaLeases {
         }
     }
 
-    /// Whether another client may have changed this fact since `Since::notified` returned this number. False if this client has had no term since
-    /// `began`: then it is not told of changes, and its reads must not wait for a metadata server that may be away.
+    /// Whether another client may have changed this fact since `Since::notified` returned this
+    /// number. False if this client has had no term since `began`: then it is not told of changes,
+    /// and its reads must not wait for a metadata server that may be away.
     pub fn was_notified_since(&self, fact: &Fact, notified: u64, began: Instant) -> bool {
         let state = self.state.lock();
         if !matches!(state.validity, Validity::Leased(until) if until > began) {
@@ -317,7 +330,8 @@ impl MetaLeases {
         last.max(state.term_began) > notified
     }
 
-    /// The present term. After another one has begun, the server may have given away what this client had. `None` without leases.
+    /// The present term. After another one has begun, the server may have given away what this
+    /// client had. `None` without leases.
     pub fn term(&self) -> Option<u64> {
         let state = self.state.lock();
         match state.validity {
@@ -338,8 +352,9 @@ impl MetaLeases {
 
     /// Whether data may be sent that programs have written at this time.
     ///
-    /// **Other clients may have written the same bytes since, if this client was cut off.** So old data waits until a server has answered.
-    /// New data does not, so that programs can write while no metadata server runs.
+    /// **Other clients may have written the same bytes since, if this client was cut off.** So old
+    /// data waits until a server has answered. New data does not, so that programs can write while
+    /// no metadata server runs.
     pub fn may_send(&self, written: Instant) -> MaySend {
         let state = self.state.lock();
         match state.validity {
@@ -349,7 +364,8 @@ impl MetaLeases {
         }
     }
 
-    /// The time for `may_send` of changes through a mapping, which programs have made at some time since `clean`.
+    /// The time for `may_send` of changes through a mapping, which programs have made at some time
+    /// since `clean`.
     pub fn mapped_at(&self, clean: Instant) -> Instant {
         self.state.lock().cuts.mapped_at(clean, self.env.now())
     }
@@ -364,15 +380,16 @@ impl MetaLeases {
         self.state.lock().term_began
     }
 
-    /// Notes that the server knows of everything that was written before `last_term` returned this number. Until then, a server that has
-    /// just started makes other clients wait for all files that only this client has open for writing (protocol DU1).
+    /// Notes that the server knows of everything that was written before `last_term` returned this
+    /// number. Until then, a server that has just started makes other clients wait for all files
+    /// that only this client has open for writing (protocol DU1).
     pub fn note_reported(&self, term: u64) {
         let reported = &mut self.state.lock().reported;
         *reported = Some(term).max(*reported);
     }
 
-    /// Notes that this client has asked for its open files since `last_term` returned this number. Until then, a server that has just started
-    /// removes no files (protocol LE7).
+    /// Notes that this client has asked for its open files since `last_term` returned this number.
+    /// Until then, a server that has just started removes no files (protocol LE7).
     pub fn note_asked(&self, term: u64) {
         let asked = &mut self.state.lock().asked;
         *asked = Some(term).max(*asked);
@@ -385,8 +402,8 @@ impl MetaLeases {
         state.changes[slot(fact)] = number;
     }
 
-    /// Notes that this client has changed something, and that the reply has the new state. `since` is from before the change.
-    /// Returns since when the new state is known.
+    /// Notes that this client has changed something, and that the reply has the new state. `since`
+    /// is from before the change. Returns since when the new state is known.
     pub fn changed_to(&self, fact: &Fact, since: Since) -> Since {
         let mut state = self.state.lock();
         let number = state.next();
@@ -440,8 +457,9 @@ impl MetaLeases {
                             () = shutdown.wait() => break,
                             files = &mut notified => open = files,
                             () = self.env.sleep(NOTICE_LIMIT) => {
-                                // The kernel may wait until programs can write, and they may wait for the next term. So this client does
-                                // not confirm the notices, and gets another term.
+                                // The kernel may wait until programs can write, and they may wait
+                                // for the next term. So this client does not confirm the notices,
+                                // and gets another term.
                                 tracing::debug!("notices of changes take long");
                                 late.push(notified);
                                 last.last = before.last;
@@ -515,7 +533,8 @@ impl MetaLeases {
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);
         let cut = state.cuts.answered(sent, away, Moment::now(&self.env));
-        // In this order. If the process dies in between, the next one still counts the silence, and notices the cut again.
+        // In this order. If the process dies in between, the next one still counts the silence, and
+        // notices the cut again.
         if let Some(since_ns) = cut.filter(|_| self.kept(Counter::CutSince).is_none()) {
             self.keep(Counter::CutSince, since_ns.max(1));
         }
@@ -527,7 +546,8 @@ impl MetaLeases {
         for fact in &reply.notices {
             state.notices[slot(fact)] = number;
             if let Fact::File(inode) = fact {
-                // The author of a removal gets no other notice, and its programs must not open the file without asking.
+                // The author of a removal gets no other notice, and its programs must not open the
+                // file without asking.
                 state.notices[slot(&Fact::Inode(*inode))] = number;
             }
         }
@@ -557,7 +577,8 @@ mod tests {
         Fact::Name(DIRECTORY, text.into())
     }
 
-    /// Protocol DU3. A review has killed a mount just after a suspension, and its old data replaced what others had synced.
+    /// Protocol DU3. A review has killed a mount just after a suspension, and its old data replaced
+    /// what others had synced.
     #[test]
     fn the_next_process_checks_data_from_before_a_cut_of_the_previous_one() {
         let (env, handover) = (Env::real(), Handover::create().unwrap());
@@ -654,7 +675,8 @@ mod tests {
         assert_eq!(left(&name("b"), since), Duration::ZERO);
     }
 
-    /// A long read once ended while its client had no term, and used a length from before a truncate of which it had been notified.
+    /// A long read once ended while its client had no term, and used a length from before a
+    /// truncate of which it had been notified.
     #[tokio::test(start_paused = true)]
     async fn a_read_that_outlasts_its_term_heeds_the_notices_that_came_before() {
         let env = Env::seeded(1);

@@ -1,8 +1,8 @@
 //! The clients of metadata servers and storage nodes.
 //!
-//! [`Client`] is one connected process with its session. Its parts: [`MetaClient`] (names and attributes) and
-//! [`StorageClient`] (bytes: striping, replicas, exactly-once). Programs use the crate `files` instead, which has files,
-//! directories and locks.
+//! [`Client`] is one connected process with its session. Its parts: [`MetaClient`] (names and
+//! attributes) and [`StorageClient`] (bytes: striping, replicas, exactly-once). Programs use the
+//! crate `files` instead, which has files, directories and locks.
 #![warn(missing_docs)]
 
 mod client;

@@ -10,11 +10,13 @@ use types::{
 
 use crate::meta::MetaClient;
 
-/// Sets or removes a quota, or the limits of a cache directory. If the directory has content, this visits all of it, and calls `progress`
-/// with the number of names so far. If that is interrupted, the next call visits it again.
+/// Sets or removes a quota, or the limits of a cache directory. If the directory has content, this
+/// visits all of it, and calls `progress` with the number of names so far. If that is interrupted,
+/// the next call visits it again.
 ///
 /// # Errors
-/// `NotEmpty` if the directory has content that would get into a quota or cache, and the request does not include it; `NotPermitted`.
+/// `NotEmpty` if the directory has content that would get into a quota or cache, and the request
+/// does not include it; `NotPermitted`.
 pub async fn set_limits(
     meta: &MetaClient,
     who: &Identity,

@@ -1,5 +1,5 @@
-//! Requests to the metadata servers. Every server that serves can process any request, and the client keeps using the same one while it
-//! answers (`servers`).
+//! Requests to the metadata servers. Every server that serves can process any request, and the
+//! client keeps using the same one while it answers (`servers`).
 //!
 //! A request has the same id in all its attempts, so that a change runs only once (protocol N2).
 
@@ -132,10 +132,12 @@ impl MetaClient {
         )
     }
 
-    /// The capability with which this client has a right to the chunks of a file. `None` if it needs none (protocol AU12).
+    /// The capability with which this client has a right to the chunks of a file. `None` if it
+    /// needs none (protocol AU12).
     ///
     /// # Errors
-    /// `AccessDenied` if its grant does not allow this; `Stale` if the file was removed; or why no server has answered in time.
+    /// `AccessDenied` if its grant does not allow this; `Stale` if the file was removed; or why no
+    /// server has answered in time.
     pub async fn capability(
         &self,
         inode: InodeId,
@@ -195,8 +197,9 @@ impl MetaClient {
         }
     }
 
-    /// A client for the locks of a file, and for reports about one that several clients write. All clients ask the same server first, the
-    /// owner, which runs the changes in batches (protocol N3).
+    /// A client for the locks of a file, and for reports about one that several clients write. All
+    /// clients ask the same server first, the owner, which runs the changes in batches
+    /// (protocol N3).
     #[must_use]
     pub fn about(&self, inode: InodeId) -> Self {
         Self {
@@ -237,7 +240,8 @@ impl MetaClient {
         Ok(response)
     }
 
-    /// Like `call_until`, and says for how long these leases allow to cache the result. That can also be an error, such as `NotFound`.
+    /// Like `call_until`, and says for how long these leases allow to cache the result. That can
+    /// also be an error, such as `NotFound`.
     pub async fn call_leased<M: Rpc>(
         &self,
         leases: &MetaLeases,
@@ -280,8 +284,8 @@ impl MetaClient {
         self.shared.servers.following()
     }
 
-    /// Renews the term of this client with its server, or gets one from the next server that answers. Also returns when the server has heard the
-    /// request, on its own clock.
+    /// Renews the term of this client with its server, or gets one from the next server that
+    /// answers. Also returns when the server has heard the request, on its own clock.
     pub(crate) async fn follow(
         &self,
         request: FollowRequest,
@@ -299,7 +303,8 @@ impl MetaClient {
         }
     }
 
-    /// The future is boxed, so that its code is compiled once here and not for each type of request.
+    /// The future is boxed, so that its code is compiled once here and not for each type of
+    /// request.
     fn call_encoded<'a>(
         &'a self,
         identity: &'a Identity,

@@ -4,7 +4,8 @@ use std::sync::LazyLock;
 
 use ::metrics::{Counter, counter};
 
-/// Bytes read and written through this client, by direction. This includes what is read ahead of programs.
+/// Bytes read and written through this client, by direction. This includes what is read ahead of
+/// programs.
 const BYTES: &str = "client_bytes_total";
 /// Read parts whose bytes did not match their checksum and were read from another replica.
 const CORRUPT_READS: &str = "client_corrupt_reads_total";
@@ -12,7 +13,8 @@ const CORRUPT_READS: &str = "client_corrupt_reads_total";
 const HEDGED_READS: &str = "client_hedged_reads_total";
 /// Hedged read parts that the second replica answered first.
 const HEDGES_WON: &str = "client_hedged_reads_won_total";
-/// Bytes of coded files that were computed from other shards, because their own one was away, damaged or late.
+/// Bytes of coded files that were computed from other shards, because their own one was away,
+/// damaged or late.
 const DECODED_BYTES: &str = "client_decoded_bytes_total";
 /// Exactly-once channels that were put to rest because the outcome of their last update is unknown.
 const RESTING_CHANNELS: &str = "client_resting_channels_total";

@@ -1,8 +1,9 @@
 //! What makes an operation repeatable by another process.
 //!
-//! A mount carries out requests of the kernel. If its process dies, the next process carries out those again that have no answer.
-//! The changes of metadata that a request has sent are sent again under the same ids, so they take effect once (protocol
-//! N2). Ids that the operation itself chooses, such as those of sessions, are the same as well.
+//! A mount carries out requests of the kernel. If its process dies, the next process carries out
+//! those again that have no answer. The changes of metadata that a request has sent are sent again
+//! under the same ids, so they take effect once (protocol N2). Ids that the operation itself
+//! chooses, such as those of sessions, are the same as well.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,8 +28,8 @@ use crate::{
     request_ids::{RequestIds, RequestSlot},
 };
 
-/// The requests whose repetition under another id would change something or fail. At most one request of each method is under
-/// way in an operation.
+/// The requests whose repetition under another id would change something or fail. At most one
+/// request of each method is under way in an operation.
 const CHANGES: [u16; 13] = [
     meta::SetAttr::METHOD,
     meta::Create::METHOD,
@@ -54,7 +55,8 @@ struct Change {
     id: RequestId,
 }
 
-/// Which of its requests it is. Several requests for locks belong to one operation, so their content matters.
+/// Which of its requests it is. Several requests for locks belong to one operation, so their
+/// content matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct What {
     method: u16,
@@ -87,7 +89,8 @@ pub struct Origins {
     repeated: Mutex<BTreeSet<u64>>,
 }
 
-/// How many bytes of an operation that appends to a file are in the file, or in a buffer that the next process finds.
+/// How many bytes of an operation that appends to a file are in the file, or in a buffer that the
+/// next process finds.
 #[derive(Debug)]
 pub struct Appended {
     kept: HandoverRecord,
@@ -158,8 +161,8 @@ impl Origins {
         *self.repeated.lock() = repeated.clone();
     }
 
-    /// Notes that the previous process has appended `bytes` in total, for the operation that has this record. Returns false if
-    /// there is none.
+    /// Notes that the previous process has appended `bytes` in total, for the operation that has
+    /// this record. Returns false if there is none.
     pub fn note_appended(&self, record: u64, bytes: u64) -> bool {
         let appended = self.appended.lock();
         let found = appended.values().find(|it| it.kept.order() == record);
@@ -178,7 +181,8 @@ impl Origins {
         self.ids.take()
     }
 
-    /// An operation with this number, which the next process repeats under the same one. `None` if there is no next process.
+    /// An operation with this number, which the next process repeats under the same one. `None` if
+    /// there is no next process.
     pub fn begin(&self, number: u64) -> Option<Arc<Origin>> {
         if !self.handover.is_kept() {
             return None;
@@ -213,8 +217,8 @@ pub struct Origin {
     handover: Handover,
     /// How many ids it has chosen.
     chosen: AtomicU64,
-    /// The last change of each method. The server keeps its answer until the channel of its id is used again, which happens
-    /// only after the end of the operation.
+    /// The last change of each method. The server keeps its answer until the channel of its id is
+    /// used again, which happens only after the end of the operation.
     sent: Mutex<Vec<Sent>>,
     appended: OnceLock<Appended>,
 }
@@ -257,7 +261,8 @@ impl Origin {
             .any(|sent| sent.what == what && !sent.is_repeated)
     }
 
-    /// The id of a request that is about to be sent. The first repetition of a change has the id that the previous process has used.
+    /// The id of a request that is about to be sent. The first repetition of a change has the id
+    /// that the previous process has used.
     ///
     /// `None` if the request need not have the same id when it is repeated.
     pub(crate) fn id_of(&self, what: What, ids: &Origins) -> Option<Result<RequestId, Status>> {

@@ -1,8 +1,9 @@
-//! The ids of requests to the metadata servers (protocol N2). Each request has a channel of its own until it ends.
+//! The ids of requests to the metadata servers (protocol N2). Each request has a channel of its own
+//! until it ends.
 //!
-//! Servers store one answer for each channel, so the channel that was used last is used again first, which keeps their
-//! number small. Unlike a channel for chunks, a channel whose last request got no answer may be used again: a late copy
-//! of that request has a lower number.
+//! Servers store one answer for each channel, so the channel that was used last is used again
+//! first, which keeps their number small. Unlike a channel for chunks, a channel whose last request
+//! got no answer may be used again: a late copy of that request has a lower number.
 
 use std::{
     collections::BTreeSet,
@@ -43,7 +44,8 @@ pub(crate) struct RequestSlot {
 }
 
 impl RequestIds {
-    /// Continues the numbers of the previous process, which has used the ids `used` for operations that may be repeated.
+    /// Continues the numbers of the previous process, which has used the ids `used` for operations
+    /// that may be repeated.
     pub(crate) fn new(handover: &Handover, used: &[RequestId]) -> Self {
         let last = handover.counter(Counter::MetaRequest);
         let channels = IdChannels {

@@ -1,10 +1,11 @@
-//! Reads and writes ranges of files. Ranges are striped over chains, and requests are retried until they succeed or
-//! their deadline has passed.
+//! Reads and writes ranges of files. Ranges are striped over chains, and requests are retried until
+//! they succeed or their deadline has passed.
 //!
-//! A write is acknowledged when it is durable and committed on every serving replica. Each update runs exactly once,
-//! however often it is sent (`channel`). A read asks any serving replica (`target_choice`), asks a second one when
-//! the first is late (`hedge`), and compares the bytes with their checksum. Requests for one node that are made at
-//! the same time are sent as a batch (`gather`), and each entry of a batch has a result of its own.
+//! A write is acknowledged when it is durable and committed on every serving replica. Each update
+//! runs exactly once, however often it is sent (`channel`). A read asks any serving replica
+//! (`target_choice`), asks a second one when the first is late (`hedge`), and compares the bytes
+//! with their checksum. Requests for one node that are made at the same time are sent as a batch
+//! (`gather`), and each entry of a batch has a result of its own.
 
 mod batch_limit;
 mod begun;
@@ -70,15 +71,15 @@ const PARTS_MAX: usize = 16;
 pub struct StorageOptions {
     /// An operation fails after this long (protocol F3).
     pub operation_limit: Duration,
-    /// How long a head may take to answer before the update is sent again: the head may be waiting for a change of
-    /// its chain.
+    /// How long a head may take to answer before the update is sent again: the head may be waiting
+    /// for a change of its chain.
     pub write_attempt: Duration,
     /// How long a replica may take to answer a read before another one is asked.
     pub read_attempt: Duration,
     /// Which replica a read asks.
     pub replica_choice: ReplicaChoice,
-    /// Percent of the ranges that may also be read at a second replica, when the first one takes longer than 95 % of
-    /// the recent reads of that size. 0: none.
+    /// Percent of the ranges that may also be read at a second replica, when the first one takes
+    /// longer than 95 % of the recent reads of that size. 0: none.
     pub hedge_percent: u32,
     /// A read is never late before this time.
     pub hedge_delay_min: Duration,
@@ -127,13 +128,14 @@ struct Shared {
     updates: Mutex<Gather<UpdateEntry>>,
     /// One permit for each stripe that is being coded.
     encoding: Semaphore,
-    /// For the reads of each I/O thread, with a state machine and connections of its own (protocol BA5).
+    /// For the reads of each I/O thread, with a state machine and connections of its own
+    /// (protocol BA5).
     readers: PerThread<StorageClient>,
 }
 
 impl StorageClient {
-    /// Creates a client of the storage nodes in the map. No other process may ever use the id `client`, because
-    /// replicas recognise repeated updates by it.
+    /// Creates a client of the storage nodes in the map. No other process may ever use the id
+    /// `client`, because replicas recognise repeated updates by it.
     pub fn new(
         env: &Env,
         endpoint: Endpoint,
@@ -163,8 +165,8 @@ impl StorageClient {
         }
     }
 
-    /// The same client for the parts of an operation that ends at `deadline`. The parts have no time limits of their
-    /// own.
+    /// The same client for the parts of an operation that ends at `deadline`. The parts have no
+    /// time limits of their own.
     #[must_use]
     pub fn until(&self, deadline: Instant) -> Self {
         Self {
@@ -173,7 +175,8 @@ impl StorageClient {
         }
     }
 
-    /// What reads use that begin on this thread. It must make no updates, because the numbers of its channels are not those of this client.
+    /// What reads use that begin on this thread. It must make no updates, because the numbers of
+    /// its channels are not those of this client.
     fn for_reads(&self) -> &Arc<Shared> {
         let Shared {
             env,
@@ -236,7 +239,8 @@ impl Shared {
         meta.map_or(Some(None), |meta| meta.granted().shown_for(inode, right))
     }
 
-    /// Notes that an attempt has failed, so that the next one gets another capability if that was the reason.
+    /// Notes that an attempt has failed, so that the next one gets another capability if that was
+    /// the reason.
     fn failed_with(&self, shown: Option<Capability>, inode: InodeId, status: &Status) {
         if let Some(meta) = &self.options.capabilities {
             meta.granted().failed(inode, shown, status);

@@ -27,8 +27,8 @@ fn supported(chain: &Chain) -> Result<&Chain, Status> {
     Ok(chain)
 }
 
-/// The chains of a file with this layout, in the order of its stripe: chunk `i` is on chain `i mod stripe`. For a coded layer,
-/// these are the members of its groups.
+/// The chains of a file with this layout, in the order of its stripe: chunk `i` is on chain
+/// `i mod stripe`. For a coded layer, these are the members of its groups.
 pub(crate) fn columns_of(map: &RoutingInfo, layout: &Layout) -> Result<Vec<ChainId>, Status> {
     layout.rare.extensions.check("file")?;
     let chains = Some(layout.chains(map)).filter(|chains| !chains.is_empty());
@@ -126,7 +126,8 @@ pub(crate) fn address_of_node(map: &RoutingInfo, node: NodeId) -> Result<&str, S
     })
 }
 
-/// The part of a chunk that a range covers. `None` when the range covers several chunks or is invalid.
+/// The part of a chunk that a range covers. `None` when the range covers several chunks or is
+/// invalid.
 pub(crate) fn only_chunk(
     inode: InodeId,
     layout: &Layout,

@@ -70,7 +70,8 @@ impl<'a> Walk<'a> {
         for entry in page.entries {
             let inode = match entry.inode {
                 Some(inode) => inode,
-                // A listing has no attributes while other clients have unreported writes (protocol DU2).
+                // A listing has no attributes while other clients have unreported writes
+                // (protocol DU2).
                 None => match lookup(self.meta, self.who, inode, &entry.name).await {
                     Err(status)
                         if [StatusCode::NotFound, StatusCode::Stale].contains(&status.code) =>
@@ -105,12 +106,14 @@ pub(crate) async fn lookup(
         .await
 }
 
-/// Whether a file has to be uploaded, or a directory can have such files. Those of data sets are in a bucket already.
+/// Whether a file has to be uploaded, or a directory can have such files. Those of data sets are in
+/// a bucket already.
 pub(crate) fn is_own(inode: &Inode) -> bool {
     inode.data_set.is_none() || inode.kind() == FileKind::Directory && inode.is_replaceable()
 }
 
-/// Whether a path leads through a temporary directory of `CheckpointWriter`, `.NAME.ID.saving` or `.NAME.ID.removing` (protocol TR1).
+/// Whether a path leads through a temporary directory of `CheckpointWriter`, `.NAME.ID.saving` or
+/// `.NAME.ID.removing` (protocol TR1).
 fn is_unfinished_save(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').rev().skip(1).any(|name| {
         let mut parts = name.rsplitn(3, |byte| *byte == b'.');
@@ -122,7 +125,8 @@ fn is_unfinished_save(path: &[u8]) -> bool {
     })
 }
 
-/// The files, symbolic links and special files that programs have made below a directory, without unfinished saves.
+/// The files, symbolic links and special files that programs have made below a directory, without
+/// unfinished saves.
 ///
 /// # Errors
 /// When no metadata server answers; `AccessDenied`.

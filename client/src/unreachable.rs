@@ -1,4 +1,5 @@
-//! Tells the managers about servers that are alive, but that this client cannot reach (protocol OP24). No other process notices that.
+//! Tells the managers about servers that are alive, but that this client cannot reach
+//! (protocol OP24). No other process notices that.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -38,8 +39,8 @@ impl Unreachable {
         }
     }
 
-    /// Asks the servers again that have left a call unanswered. Reports those that are silent for the second time in a row: a server
-    /// that has just died still counts as alive at the first.
+    /// Asks the servers again that have left a call unanswered. Reports those that are silent for
+    /// the second time in a row: a server that has just died still counts as alive at the first.
     pub(crate) async fn check(&mut self, mgmtd: &MgmtdClient, client: ClientId) {
         let (unanswered, map) = (self.endpoint.take_unanswered(), self.routing.current());
         let (endpoint, deadline) = (&self.endpoint, self.env.now() + LIMIT);

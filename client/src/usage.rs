@@ -1,6 +1,8 @@
-//! Counts what the programs of this client ask for, and tells the managers who causes the most (protocol OP31).
+//! Counts what the programs of this client ask for, and tells the managers who causes the most
+//! (protocol OP31).
 //!
-//! Counting only adds to two tables. Everything that needs `/proc` or a server happens in the background.
+//! Counting only adds to two tables. Everything that needs `/proc` or a server happens in the
+//! background.
 
 use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -30,7 +32,8 @@ use crate::meta::MetaClient;
 const COUNTED_MAX: usize = 2048;
 /// New threads are looked up at most this often. Those that have ended by then stay unknown.
 const LOOK_UP_PAUSE: Duration = Duration::from_millis(100);
-/// The quotas of so many of the busiest inodes are asked for. As many others are a sample of the rest.
+/// The quotas of so many of the busiest inodes are asked for. As many others are a sample of the
+/// rest.
 const INODES_ASKED: usize = 8;
 /// The time limit of each request.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -123,7 +126,8 @@ impl Usage {
         }
     }
 
-    /// Returns the sum since the last call, its largest sources except quotas, and its parts by inode.
+    /// Returns the sum since the last call, its largest sources except quotas, and its parts by
+    /// inode.
     fn take(&self) -> (Load, Vec<(Source, Load)>, BTreeMap<InodeId, Load>) {
         let counts = std::mem::take(&mut *self.0.0.lock());
         let (mut total, mut sources) = (Load::default(), Vec::new());
@@ -150,7 +154,8 @@ impl Usage {
     }
 }
 
-/// Reads the files of a thread that need no lock of its memory, which a program can hold while it waits for this mount. Blocks.
+/// Reads the files of a thread that need no lock of its memory, which a program can hold while it
+/// waits for this mount. Blocks.
 fn program_of(thread: u32) -> Program {
     let read = |id: u32, name| {
         (id != 0)
@@ -171,7 +176,8 @@ fn program_of(thread: u32) -> Program {
     ]
 }
 
-/// The most specific path in proc_pid_cgroup(5). With version 1 of control groups, each controller has a line.
+/// The most specific path in proc_pid_cgroup(5). With version 1 of control groups, each controller
+/// has a line.
 fn control_group(text: &str) -> &str {
     let paths = text.lines().filter_map(|line| line.splitn(3, ':').nth(2));
     paths.max_by_key(|path| path.len()).unwrap_or(UNKNOWN)
@@ -298,7 +304,8 @@ impl Reporter {
     }
 }
 
-/// The busiest inodes with their loads, and some others, among which the rest of the load is divided.
+/// The busiest inodes with their loads, and some others, among which the rest of the load is
+/// divided.
 fn sample(mut by_inode: BTreeMap<InodeId, Load>) -> Vec<(InodeId, Load)> {
     let mut rest = by_inode.remove(&InodeId(0)).unwrap_or_default();
     let mut busiest = largest(by_inode, usize::MAX);

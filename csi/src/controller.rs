@@ -1,4 +1,5 @@
-//! The service `Controller`: a claim is a tree with a quota, in the tree of the driver's key (protocol KU1 to KU6).
+//! The service `Controller`: a claim is a tree with a quota, in the tree of the driver's key
+//! (protocol KU1 to KU6).
 
 mod claims;
 mod snapshots;

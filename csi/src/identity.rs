@@ -24,7 +24,8 @@ pub(crate) trait Health: Send + Sync + 'static {
 pub(crate) struct Identity {
     name: String,
     health: Arc<dyn Health>,
-    /// Why it was not ready at the last probe. The reply has no field for that, so each change is logged.
+    /// Why it was not ready at the last probe. The reply has no field for that, so each change is
+    /// logged.
     reason: Mutex<Option<String>>,
 }
 

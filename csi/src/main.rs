@@ -1,8 +1,11 @@
-//! The program `penstock-csi`: the driver for Kubernetes (protocol KU1 to KU25), after the Container Storage Interface 1.8.
+//! The program `penstock-csi`: the driver for Kubernetes (protocol KU1 to KU25), after the
+//! Container Storage Interface 1.8.
 //!
-//! `controller` makes a directory for each claim, `node` binds it into pods, and `setup` prepares a cluster that the chart has started.
+//! `controller` makes a directory for each claim, `node` binds it into pods, and `setup` prepares a
+//! cluster that the chart has started.
 //!
-//! Invariant: the driver keeps no state of a volume. Each call can be repeated, also by another process.
+//! Invariant: the driver keeps no state of a volume. Each call can be repeated, also by another
+//! process.
 #![expect(
     clippy::result_large_err,
     reason = "tonic prescribes the type of errors"

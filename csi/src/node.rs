@@ -1,7 +1,9 @@
-//! The service `Node`: binds directories of the one mount of this node into pods (protocol KU7 to KU12).
+//! The service `Node`: binds directories of the one mount of this node into pods
+//! (protocol KU7 to KU12).
 //!
-//! A system call on the mount waits while no process serves it. So these run on threads that a call can abandon, and such a thread never
-//! changes a target. Otherwise it could publish a volume after the kubelet has given up.
+//! A system call on the mount waits while no process serves it. So these run on threads that a call
+//! can abandon, and such a thread never changes a target. Otherwise it could publish a volume after
+//! the kubelet has given up.
 
 mod bind;
 mod group;
@@ -40,14 +42,16 @@ pub(crate) struct NodeArgs {
     /// The name of this node in Kubernetes.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     node_id: String,
-    /// The directory of the driver on this node. The other pod runs `penstock mount DIR/mount --foreground --holders DIR/holders`, and
-    /// has DIR/rings at /run/penstock.
+    /// The directory of the driver on this node. The other pod runs `penstock mount DIR/mount
+    /// --foreground --holders DIR/holders`, and has DIR/rings at /run/penstock.
     #[arg(long, value_name = "DIR")]
     directory: PathBuf,
-    /// Give pods the socket for rings also before Linux 6.16. WARNING: root in such a pod can then block the mount of all pods.
+    /// Give pods the socket for rings also before Linux 6.16. WARNING: root in such a pod can then
+    /// block the mount of all pods.
     #[arg(long)]
     rings_on_old_kernels: bool,
-    /// End the mount if no process has served it for so long. Programs then get errors, and data that they have not synced can be lost.
+    /// End the mount if no process has served it for so long. Programs then get errors, and data
+    /// that they have not synced can be lost.
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
     give_up_after: u32,
 }
@@ -58,7 +62,8 @@ struct Node {
     holding: Holding,
     stats: Stats,
     threads: Arc<Semaphore>,
-    /// Held while a target is changed, which waits for no server. Otherwise simultaneous calls would stack their mounts.
+    /// Held while a target is changed, which waits for no server. Otherwise simultaneous calls
+    /// would stack their mounts.
     targets: Arc<Mutex<()>>,
 }
 
@@ -188,7 +193,8 @@ impl node_server::Node for Node {
         if request.readonly {
             capability.flags |= rustix::mount::MountAttrFlags::MOUNT_ATTR_RDONLY;
         }
-        // The author of a pod chooses the attributes of an inline volume, so none of them selects files.
+        // The author of a pod chooses the attributes of an inline volume, so none of them selects
+        // files.
         let source = if request
             .volume_context
             .get(&format!("{KUBERNETES}ephemeral"))

@@ -1,7 +1,8 @@
-//! `penstock-csi setup` runs beside each manager of the chart, and does what an operator would do for a new cluster (protocol KU19).
+//! `penstock-csi setup` runs beside each manager of the chart, and does what an operator would do
+//! for a new cluster (protocol KU19).
 //!
-//! It uses the commands of `penstock admin`, and only adds what is missing. So it can end at any moment, and it never brings back a key that
-//! an operator has removed.
+//! It uses the commands of `penstock admin`, and only adds what is missing. So it can end at any
+//! moment, and it never brings back a key that an operator has removed.
 
 mod secrets;
 
@@ -43,7 +44,8 @@ pub(crate) struct SetupArgs {
     /// The beginning of the names of the Secrets.
     #[arg(long, value_name = "NAME")]
     release: String,
-    /// A JSON file with `storage_nodes`, `replicas` and `backup_key`. It is read again in each round.
+    /// A JSON file with `storage_nodes`, `replicas` and `backup_key`. It is read again in each
+    /// round.
     #[arg(long, value_name = "FILE")]
     settings: PathBuf,
     /// The tree for the claims.
@@ -179,8 +181,8 @@ impl Setup<'_> {
         format!("{}-{}", self.args.release, content.word())
     }
 
-    /// Puts the present managers into the Secrets, so that a pod can start although the first manager is lost. Returns the missing ones,
-    /// in the order in which they are needed.
+    /// Puts the present managers into the Secrets, so that a pod can start although the first
+    /// manager is lost. Returns the missing ones, in the order in which they are needed.
     async fn update_secrets(
         &self,
         settings: &Settings,

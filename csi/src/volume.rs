@@ -1,4 +1,5 @@
-//! What the fields of requests mean: ids, parameters, sizes and capabilities (protocol KU2, KU5, KU8). All functions are pure.
+//! What the fields of requests mean: ids, parameters, sizes and capabilities
+//! (protocol KU2, KU5, KU8). All functions are pure.
 
 use std::collections::HashMap;
 

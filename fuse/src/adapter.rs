@@ -1,12 +1,12 @@
-//! Connects the session with `Core`: copies the parameters of an operation out of the borrowed request, runs the operation
-//! as a task, and sends the reply.
+//! Connects the session with `Core`: copies the parameters of an operation out of the borrowed
+//! request, runs the operation as a task, and sends the reply.
 //!
-//! The thread that has read a request also runs the first part of its operation, until this waits. So an
-//! operation that needs no server is answered by this thread, and others send their first request from it, without
-//! waking another thread. The rest runs in the runtime.
+//! The thread that has read a request also runs the first part of its operation, until this waits.
+//! So an operation that needs no server is answered by this thread, and others send their first
+//! request from it, without waking another thread. The rest runs in the runtime.
 //!
-//! These threads wait only when there is no memory for data that programs write, because all other requests may wait for
-//! one that was not read yet.
+//! These threads wait only when there is no memory for data that programs write, because all other
+//! requests may wait for one that was not read yet.
 
 mod capabilities;
 mod content;
@@ -55,20 +55,22 @@ use crate::{
 /// What a reply with attributes answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answers {
-    /// A request that changes nothing. If the kernel was notified of a change after it sent the request, it ignores the
-    /// attributes in the reply.
+    /// A request that changes nothing. If the kernel was notified of a change after it sent the
+    /// request, it ignores the attributes in the reply.
     Question,
-    /// A change of an existing inode. The kernel uses the attributes in the reply even if it was notified of another change in the
-    /// meantime. So it must request them again.
+    /// A change of an existing inode. The kernel uses the attributes in the reply even if it was
+    /// notified of another change in the meantime. So it must request them again.
     Change,
     /// The creation of a file that a program has opened for writing.
     Creation,
-    /// A lookup that has failed, of a name that the kernel must keep. It may use neither the name nor the attributes again.
+    /// A lookup that has failed, of a name that the kernel must keep. It may use neither the name
+    /// nor the attributes again.
     Failure,
 }
 
-/// The kernel checks the rights of a file that it has just created. If it may not use the attributes in the reply for this, it asks for
-/// them again. It drops them itself when the program writes.
+/// The kernel checks the rights of a file that it has just created. If it may not use the
+/// attributes in the reply for this, it asks for them again. It drops them itself when the program
+/// writes.
 const CREATED: Duration = Duration::from_millis(1);
 
 impl Answers {
@@ -167,8 +169,8 @@ impl Adapter {
         })
     }
 
-    /// Handles a request when its file was taken over from the previous process. If that takes too long, the program gets an
-    /// error, unless data or an open file would be lost (`is_patient`).
+    /// Handles a request when its file was taken over from the previous process. If that takes too
+    /// long, the program gets an error, unless data or an open file would be lost (`is_patient`).
     fn postpone(
         &self,
         message: &[u8],
@@ -267,7 +269,8 @@ impl Adapter {
         let user = self.tenant(header);
         self.start(origin, operation, move |core| async move {
             let waiting = trace::step("limit of requests", Subject::None);
-            // If this fails, the time limit of the operation has passed, and its first step returns the error.
+            // If this fails, the time limit of the operation has passed, and its first step returns
+            // the error.
             let _permit = core.files.admit(user, needs).await;
             drop(waiting);
             work(core.clone()).await;
@@ -286,8 +289,9 @@ impl Adapter {
 
     /// Writes what programs have changed in mapped pages.
     ///
-    /// The kernel may wait for this in the middle of any other request, also of one that has a permit. So it needs neither
-    /// permit nor memory. The kernel limits how much of it is under way.
+    /// The kernel may wait for this in the middle of any other request, also of one that has a
+    /// permit. So it needs neither permit nor memory. The kernel limits how much of it is under
+    /// way.
     fn write_back(&self, file: Descriptor, offset: u64, data: &[u8], reply: Reply) {
         let (core, length) = (self.core.clone(), data.len());
         // Copied, because the bytes belong to the thread that read the request.
@@ -322,22 +326,24 @@ impl Adapter {
             let task = async move { watched.run(pin!(work)).await };
             let _context = self.runtime.enter();
             match operation {
-                // Its first part computes checksums, and this thread should soon read the next request.
+                // Its first part computes checksums, and this thread should soon read the next
+                // request.
                 "write" => drop(env.spawn(operation, task)),
                 _ => env.start_here(operation, task),
             }
         }
     }
 
-    /// Starts the task of an operation without a time limit. The end of the mount does not wait for it.
+    /// Starts the task of an operation without a time limit. The end of the mount does not wait for
+    /// it.
     fn spawn(&self, operation: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let env = self.core.env();
         let _context = self.runtime.enter();
         drop(env.spawn(operation, measured(env.clone(), operation, work)));
     }
 
-    /// Takes what a program writes into the buffer of the file layer, if there is space. This thread answers at once,
-    /// without another task.
+    /// Takes what a program writes into the buffer of the file layer, if there is space. This
+    /// thread answers at once, without another task.
     fn write_behind(
         &self,
         handle: HandleId,
@@ -357,7 +363,8 @@ impl Adapter {
         u32::try_from(written).ok()
     }
 
-    /// Runs an operation that answers with an inode under a name. The kernel counts the answer as a lookup.
+    /// Runs an operation that answers with an inode under a name. The kernel counts the answer as a
+    /// lookup.
     fn run_entry<F, W>(
         &self,
         header: Header,

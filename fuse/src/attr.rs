@@ -8,8 +8,8 @@ use types::{
     rpc::meta::{AttrChange, SetTime},
 };
 
-/// The preferred size of an I/O that stat(2) returns. C programs allocate a buffer of this size per open file, so it is
-/// smaller than a chunk.
+/// The preferred size of an I/O that stat(2) returns. C programs allocate a buffer of this size per
+/// open file, so it is smaller than a chunk.
 const BLOCK_SIZE: u32 = 128 << 10;
 
 /// Nanoseconds in a second.
@@ -24,8 +24,8 @@ const PERMISSIONS: u32 = 0o7777;
 /// The kernel's attributes of an inode. Its number is the inode id; the root is 1 on both sides.
 pub(crate) fn of(inode: &Inode) -> abi::fuse_attr {
     let length = inode.length();
-    // Never zero for a file with content: some programs would assume that the whole file is a hole, and holes are
-    // counted late.
+    // Never zero for a file with content: some programs would assume that the whole file is a hole,
+    // and holes are counted late.
     let used = inode.used().max(length.min(SECTOR));
     let (atime, atimensec) = time(inode.times.atime_ns);
     let (mtime, mtimensec) = time(inode.times.mtime_ns);
@@ -88,8 +88,8 @@ pub(crate) const UNLOCKED: u32 = libc::F_UNLCK.cast_unsigned();
 
 /// The range of a request to lock or unlock a file.
 ///
-/// Locks of flock(2) and of fcntl(2) do not concern each other in Linux. So those of flock(2) lie behind all bytes that programs
-/// can lock with fcntl(2).
+/// Locks of flock(2) and of fcntl(2) do not concern each other in Linux. So those of flock(2) lie
+/// behind all bytes that programs can lock with fcntl(2).
 pub(crate) fn lock_range(arguments: &abi::fuse_lk_in) -> abi::fuse_file_lock {
     match arguments.lk_flags & abi::FUSE_LK_FLOCK {
         0 => arguments.lk,
@@ -171,7 +171,8 @@ pub(crate) fn change(asked: &abi::fuse_setattr_in) -> AttrChange {
     }
 }
 
-/// The opposite of `time`. Times before 1677 and after 2262 become the nearest that the metadata server can store.
+/// The opposite of `time`. Times before 1677 and after 2262 become the nearest that the metadata
+/// server can store.
 fn joined(seconds: u64, nanoseconds: u32) -> i64 {
     let exact =
         i128::from(seconds.cast_signed()) * i128::from(NANOSECONDS) + i128::from(nanoseconds);

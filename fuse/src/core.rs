@@ -1,9 +1,9 @@
 //! The state of a mount, and the operations in which the kernel's caches take part.
 //!
-//! The kernel may reach a removed directory by a name that it still caches, although another client has put a new
-//! directory in its place. Such a program gets `Stale`, and the kernel looks the path up again. To a program that had
-//! the removed directory before, as its current directory or through an open descriptor, the directory still exists and
-//! is empty.
+//! The kernel may reach a removed directory by a name that it still caches, although another client
+//! has put a new directory in its place. Such a program gets `Stale`, and the kernel looks the path
+//! up again. To a program that had the removed directory before, as its current directory or
+//! through an open descriptor, the directory still exists and is empty.
 
 pub(crate) mod access;
 mod failed_lookups;
@@ -155,8 +155,8 @@ impl Core {
         }
     }
 
-    /// The attributes of an inode for the kernel, and how long the kernel may use them. A removed directory has its
-    /// last known attributes while the kernel remembers it.
+    /// The attributes of an inode for the kernel, and how long the kernel may use them. A removed
+    /// directory has its last known attributes while the kernel remembers it.
     pub(crate) async fn stat(
         &self,
         identity: &Identity,
@@ -185,7 +185,8 @@ impl Core {
         Ok(self.for_kernel(self.files.cache().with_validity(found, begun)))
     }
 
-    /// The attributes of an inode and how long the kernel may use them, if no server has to be asked.
+    /// The attributes of an inode and how long the kernel may use them, if no server has to be
+    /// asked.
     pub(crate) fn known(&self, inode: InodeId) -> Option<(Inode, Duration)> {
         self.files.cached(inode).map(|known| self.for_kernel(known))
     }
@@ -196,8 +197,8 @@ impl Core {
         (value, valid)
     }
 
-    /// How long the kernel may use attributes that it is about to be sent. Those of a file that is written here change without a
-    /// notification, also after it was closed.
+    /// How long the kernel may use attributes that it is about to be sent. Those of a file that is
+    /// written here change without a notification, also after it was closed.
     pub(crate) fn validity(&self, inode: InodeId, since: Since) -> Duration {
         if since.has_write_lease || self.files.is_written(inode) {
             Duration::ZERO
@@ -226,8 +227,8 @@ impl Core {
         Name { directory, name }: Name<'_>,
         inode: &Inode,
     ) -> Duration {
-        // The kernel would let all users use the name. It cannot be told of changes while a program changes the same directory, so it asks
-        // for the names of files each time.
+        // The kernel would let all users use the name. It cannot be told of changes while a program
+        // changes the same directory, so it asks for the names of files each time.
         if inode.kind() == FileKind::Directory && self.checker != Checker::Mount {
             self.cache.names.allow(Name::new(directory, name), inode.id)
         } else {
@@ -243,7 +244,8 @@ impl Core {
         }
     }
 
-    /// The quota for which an inode counts. `df` must not hang, so this is `None` if no server answers soon.
+    /// The quota for which an inode counts. `df` must not hang, so this is `None` if no server
+    /// answers soon.
     pub(crate) async fn quota(&self, inode: InodeId) -> Option<LimitedDirectory> {
         let asked = self
             .env()
@@ -292,7 +294,8 @@ impl Core {
         answer
     }
 
-    /// Takes over from the previous process of the mount. `repeated` are the requests that will be repeated.
+    /// Takes over from the previous process of the mount. `repeated` are the requests that will be
+    /// repeated.
     pub(crate) fn resume(&self, repeated: &BTreeSet<u64>) {
         if self.has_leases {
             self.files.leases().expect();
@@ -383,7 +386,8 @@ impl Core {
         }
     }
 
-    /// Takes a lock. With `is_interrupted`, waits until the lock is free or this function returns true.
+    /// Takes a lock. With `is_interrupted`, waits until the lock is free or this function returns
+    /// true.
     pub(crate) async fn lock(
         &self,
         Descriptor { handle, .. }: Descriptor,
@@ -400,9 +404,10 @@ impl Core {
 
     /// The value of an extended attribute.
     ///
-    /// The kernel asks for the ACLs of each inode whose permissions it checks and for the capabilities of each file
-    /// that is written, and `ls -l` and `cp -a` ask for the attributes of each file. Most inodes have none. The
-    /// metadata server said so when the kernel got the other attributes, so it is not asked again.
+    /// The kernel asks for the ACLs of each inode whose permissions it checks and for the
+    /// capabilities of each file that is written, and `ls -l` and `cp -a` ask for the attributes of
+    /// each file. Most inodes have none. The metadata server said so when the kernel got the other
+    /// attributes, so it is not asked again.
     pub(crate) async fn get_xattr(
         &self,
         identity: &Identity,
@@ -427,7 +432,8 @@ impl Core {
         }
         let value = self.files.get_xattr(identity, inode, name).await;
         match &value {
-            // The kernel asks before it lets a program list a removed directory that the program still uses.
+            // The kernel asks before it lets a program list a removed directory that the program
+            // still uses.
             Err(status) if is_acl && status.code == StatusCode::Stale => {
                 let directory = self.cache.inodes.removed_directory(inode);
                 if directory.is_some_and(|known| known.acls.is_empty()) {
@@ -440,7 +446,8 @@ impl Core {
         }
     }
 
-    /// The names of all extended attributes. The metadata server is asked only if there may be some.
+    /// The names of all extended attributes. The metadata server is asked only if there may be
+    /// some.
     pub(crate) async fn list_xattrs(
         &self,
         identity: &Identity,
@@ -469,9 +476,9 @@ impl Core {
 
     /// Removes an extended attribute.
     ///
-    /// removexattr(2) of the file capabilities needs CAP_SETFCAP, which the kernel has checked. A process without that
-    /// right gets here only because it writes to the file, before which the kernel removes the capabilities. Any writer
-    /// may do that.
+    /// removexattr(2) of the file capabilities needs CAP_SETFCAP, which the kernel has checked. A
+    /// process without that right gets here only because it writes to the file, before which the
+    /// kernel removes the capabilities. Any writer may do that.
     pub(crate) async fn remove_xattr(
         &self,
         identity: &Identity,

@@ -1,4 +1,5 @@
-//! The commands of ioctl(2) with which lsattr(1), chattr(1) and xfs_io(8) read and change the flags of an inode (protocol N10).
+//! The commands of ioctl(2) with which lsattr(1), chattr(1) and xfs_io(8) read and change the flags
+//! of an inode (protocol N10).
 
 #![expect(
     clippy::host_endian_bytes,
@@ -26,7 +27,8 @@ const FLAGS: Encoding = Encoding {
     no_access_time: 0x80,
 };
 
-/// FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR. The rest of their argument, for example a project, is not supported.
+/// FS_IOC_FSGETXATTR and FS_IOC_FSSETXATTR. The rest of their argument, for example a project, is
+/// not supported.
 const EXTENDED: Encoding = Encoding {
     immutable: 0x08,
     append_only: 0x10,

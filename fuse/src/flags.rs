@@ -25,8 +25,8 @@ pub(crate) fn access(flags: i32) -> Access {
     }
 }
 
-/// From the flags of open(2) with O_CREAT. The kernel considers a file that `create` returns as new, so it does not cut
-/// it.
+/// From the flags of open(2) with O_CREAT. The kernel considers a file that `create` returns as
+/// new, so it does not cut it.
 pub(crate) fn create(flags: i32) -> CreateOptions {
     CreateOptions {
         access: access(flags),
@@ -35,10 +35,12 @@ pub(crate) fn create(flags: i32) -> CreateOptions {
     }
 }
 
-/// From the flags that the kernel sends with a write: those that the open file has now, with those of this write.
+/// From the flags that the kernel sends with a write: those that the open file has now, with those
+/// of this write.
 ///
-/// A synchronous write (O_DSYNC, O_SYNC, RWF_DSYNC) also makes its length durable. If the write goes through the
-/// kernel's cache, the kernel does that with an fsync. If it `is_direct`, the file system has to.
+/// A synchronous write (O_DSYNC, O_SYNC, RWF_DSYNC) also makes its length durable. If the write
+/// goes through the kernel's cache, the kernel does that with an fsync. If it `is_direct`, the file
+/// system has to.
 pub(crate) fn write(flags: i32, is_direct: bool) -> WriteOptions {
     WriteOptions {
         appends: flags & libc::O_APPEND != 0,

@@ -1,9 +1,10 @@
-//! The supplementary groups of the process behind a request. The kernel sends only the user and the primary group. The
-//! others are read from `/proc/<pid>/status` and cached for a short time, because a program makes many calls in a row.
+//! The supplementary groups of the process behind a request. The kernel sends only the user and the
+//! primary group. The others are read from `/proc/<pid>/status` and cached for a short time,
+//! because a program makes many calls in a row.
 //!
-//! The file cannot be read for a process in another PID namespace (such as a container) or for one that has ended. The
-//! kernel has checked the rights of the process with its real groups (`default_permissions`), and the metadata server
-//! is told so.
+//! The file cannot be read for a process in another PID namespace (such as a container) or for one
+//! that has ended. The kernel has checked the rights of the process with its real groups
+//! (`default_permissions`), and the metadata server is told so.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -38,7 +39,8 @@ impl GroupCache {
         let groups = match (uid, pid) {
             // The superuser needs no groups.
             (0, _) => Groups::default(),
-            // The kernel sends 0 for a process that has no number in the PID namespace of this mount.
+            // The kernel sends 0 for a process that has no number in the PID namespace of this
+            // mount.
             (_, 0) => Groups::CheckedByKernel,
             _ => self.of(env, Process { pid, uid, gid }),
         };
@@ -63,8 +65,9 @@ impl GroupCache {
     }
 }
 
-/// The numbers of the line `Groups:`. `None` when the status is that of another process or user: /proc may belong to
-/// another PID namespace, and the kernel may send a request for a user other than the owner of the process.
+/// The numbers of the line `Groups:`. `None` when the status is that of another process or user:
+/// /proc may belong to another PID namespace, and the kernel may send a request for a user other
+/// than the owner of the process.
 fn parse(status: &str, process: Process) -> Option<Vec<u32>> {
     let numbers = |name: &str| -> Option<Vec<u32>> {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;

@@ -1,8 +1,9 @@
 //! The life of a mount: mounting, serving, unmounting.
 //!
-//! A mount always ends in this order: the kernel closes the connection, requests under way are answered, rings end
-//! after their I/Os under way, open handles are closed, the metadata servers get the last reports, and the client's
-//! session ends. Programs that still use rings do not keep the directory busy.
+//! A mount always ends in this order: the kernel closes the connection, requests under way are
+//! answered, rings end after their I/Os under way, open handles are closed, the metadata servers
+//! get the last reports, and the client's session ends. Programs that still use rings do not keep
+//! the directory busy.
 
 use std::{
     io,
@@ -65,7 +66,8 @@ pub struct Mount {
     core: Arc<Core>,
     session: Arc<Session>,
     point: PathBuf,
-    /// `major:minor` of the file system, by which a later mount at the same directory is recognized.
+    /// `major:minor` of the file system, by which a later mount at the same directory is
+    /// recognized.
     device: Option<String>,
     /// Set once the kernel has closed the connection: success, or why it failed.
     ended: Ended,
@@ -143,7 +145,8 @@ impl Mount {
     }
 
     /// Continues the mount at `point` of a process that has died. `devices` are what its
-    /// [`descriptors`](Self::descriptors) has returned, and the handover of the client is its handover.
+    /// [`descriptors`](Self::descriptors) has returned, and the handover of the client is its
+    /// handover.
     ///
     /// # Errors
     /// When the system refuses to start threads.
@@ -223,13 +226,14 @@ impl Mount {
         }
     }
 
-    /// What the next process needs besides the handover. The mount ends when all copies of these descriptors are
-    /// closed.
+    /// What the next process needs besides the handover. The mount ends when all copies of these
+    /// descriptors are closed.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.session.descriptors()
     }
 
-    /// Waits until everything is taken over from the previous process. Its buffers are not needed any more then.
+    /// Waits until everything is taken over from the previous process. Its buffers are not needed
+    /// any more then.
     pub async fn resumed(&self) {
         self.core.files.all_resumed().await;
     }
@@ -244,21 +248,23 @@ impl Mount {
         &self.point
     }
 
-    /// Waits until the kernel has closed the connection. Data may still be on its way to the servers.
+    /// Waits until the kernel has closed the connection. Data may still be on its way to the
+    /// servers.
     pub async fn unmounted(&self) {
         // Without a sender, the threads have ended as well.
         let _gone = self.ended.clone().wait_for(Option::is_some).await.is_err();
     }
 
-    /// See `FileSystem::write_all`. Returns `None` if the mount is ending: then the result of [`wait`](Self::wait) counts.
+    /// See `FileSystem::write_all`. Returns `None` if the mount is ending: then the result of
+    /// [`wait`](Self::wait) counts.
     pub async fn write_all(&self) -> Option<Vec<Unwritten>> {
         let unwritten = self.core.files.write_all().await;
         let is_ending = self.ended.borrow().is_some();
         (!is_ending).then_some(unwritten)
     }
 
-    /// Waits until the file system was unmounted from outside and all files are closed at the metadata servers. Returns the files of
-    /// which data is lost.
+    /// Waits until the file system was unmounted from outside and all files are closed at the
+    /// metadata servers. Returns the files of which data is lost.
     ///
     /// # Errors
     /// When the connection to the kernel failed.
@@ -277,8 +283,9 @@ impl Mount {
         })
     }
 
-    /// Unmounts, and closes all files at the metadata servers. If files are still open, the directory is released at
-    /// once and the files are served for a few seconds. Returns the files of which data is lost.
+    /// Unmounts, and closes all files at the metadata servers. If files are still open, the
+    /// directory is released at once and the files are served for a few seconds. Returns the files
+    /// of which data is lost.
     ///
     /// # Errors
     /// When the system refuses.
@@ -308,7 +315,8 @@ impl Mount {
                 rings.end().await;
             }
             *finished = Some(self.core.files.disconnect().await);
-            // Last, because data that programs have written may be sent only while a server says that it is not too old (protocol LE12).
+            // Last, because data that programs have written may be sent only while a server says
+            // that it is not too old (protocol LE12).
             let leases = self.leases.lock().take();
             if let Some((end, follows)) = leases {
                 end.trigger();
@@ -354,8 +362,8 @@ fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Resul
     Ok(ended)
 }
 
-/// Releases the directory of this mount, lazily when files are open. Does nothing if it was released already, even if
-/// something else is mounted there now.
+/// Releases the directory of this mount, lazily when files are open. Does nothing if it was
+/// released already, even if something else is mounted there now.
 fn release_point(point: &Path, device: Option<&str>) -> Result<(), MountError> {
     if mount_point::device_at(point).as_deref() != device {
         return Ok(());
@@ -399,8 +407,8 @@ fn refused(point: &Path, source: io::Error) -> MountError {
     }
 }
 
-/// Raises the kernel's read-ahead, which is 128 KiB at first, whatever the daemon asks for. Only root can do this.
-/// Without it sequential reads are slower.
+/// Raises the kernel's read-ahead, which is 128 KiB at first, whatever the daemon asks for. Only
+/// root can do this. Without it sequential reads are slower.
 fn set_readahead(device: &str, kib: u32) {
     let path = format!("/sys/class/bdi/{device}/read_ahead_kb");
     if let Err(error) = std::fs::write(&path, kib.to_string()) {

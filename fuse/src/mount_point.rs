@@ -1,7 +1,7 @@
 //! The directory to mount at: whether it can be used, and what is mounted there.
 //!
-//! Where possible this reads the kernel's list of mounts and not the directory, because access to a mount whose daemon
-//! is dead or hangs would block.
+//! Where possible this reads the kernel's list of mounts and not the directory, because access to a
+//! mount whose daemon is dead or hangs would block.
 
 use std::{
     io,
@@ -53,8 +53,8 @@ pub(crate) fn check(point: &Path) -> Result<PathBuf, MountError> {
     Ok(real)
 }
 
-/// Removes mounts of this program that have no process any more. Otherwise a service manager could not restart them. Can wait
-/// without a limit if a process does not answer.
+/// Removes mounts of this program that have no process any more. Otherwise a service manager could
+/// not restart them. Can wait without a limit if a process does not answer.
 pub(crate) fn remove_dead(point: &Path) -> Result<(), MountError> {
     let point = &std::path::absolute(point).unwrap_or_else(|_| point.to_owned());
     while at(point).is_some_and(|entry| entry.source == NAME && entry.kind.starts_with("fuse")) {

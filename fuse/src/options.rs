@@ -36,7 +36,8 @@ pub struct MountOptions {
     pub readahead_kib: u32,
     /// The most memory for data that the mount reads ahead of the kernel; 0 reads nothing ahead.
     pub prefetch_mib: u32,
-    /// For how many microseconds rings look for work before they sleep; -1 chooses by the number of processors.
+    /// For how many microseconds rings look for work before they sleep; -1 chooses by the number of
+    /// processors.
     pub poll_us: i32,
     /// The most threads for rings that read; 0 chooses by the number of processors.
     pub ring_threads: u32,
@@ -45,7 +46,8 @@ pub struct MountOptions {
 /// What checks the permissions of programs before the metadata server does (protocol F5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checker {
-    /// The kernel. It knows the groups and capabilities of each process, but neither grants nor data sets.
+    /// The kernel. It knows the groups and capabilities of each process, but neither grants nor
+    /// data sets.
     Kernel,
     /// The process of the mount, with the rules of the metadata server.
     Mount,
@@ -258,7 +260,8 @@ impl MountOptions {
         self.read_only.unwrap_or(by_default)
     }
 
-    /// What checks permissions with this grant. The kernel would refuse what a replaced user may do.
+    /// What checks permissions with this grant. The kernel would refuse what a replaced user may
+    /// do.
     pub(crate) fn checker(&self, grant: Option<&Grant>) -> Checker {
         self.checker
             .unwrap_or(if grant.is_some_and(Grant::replaces_users) {

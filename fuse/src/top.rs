@@ -1,4 +1,5 @@
-//! The top directory of a mount. The kernel always knows it by the number 1, but with a grant for a tree it is another inode (protocol AU21).
+//! The top directory of a mount. The kernel always knows it by the number 1, but with a grant for a
+//! tree it is another inode (protocol AU21).
 
 use types::id::InodeId;
 

@@ -12,8 +12,8 @@ pub fn unmount(point: &Path) -> Result<(), MountError> {
     fuse_session::unmount(point, false).map_err(|error| refused(point, &error))
 }
 
-/// Releases the directory at `point` at once. Open files keep working while the daemon runs. This also removes a
-/// mount whose daemon is dead.
+/// Releases the directory at `point` at once. Open files keep working while the daemon runs. This
+/// also removes a mount whose daemon is dead.
 ///
 /// # Errors
 /// When the system refuses.

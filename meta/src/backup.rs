@@ -1,13 +1,14 @@
-//! Backups of the namespace: all records of the store at one version, in a directory of files with checksums
-//! (docs/internals/format/backup.md).
+//! Backups of the namespace: all records of the store at one version, in a directory of files with
+//! checksums (docs/internals/format/backup.md).
 //!
-//! `snapshots` belongs to the metadata server: it keeps a snapshot of the store while a client reads it. `create` is
-//! that client (`source` is what it reads), `inspect` checks that a backup is complete, and `restore` creates the data
-//! directory of a new metadata server from it. `records`, `holes` and `manifest` are the files. `held` asks the chains
-//! how much they hold of each file, and `losses` derives what has changed since the backup.
+//! `snapshots` belongs to the metadata server: it keeps a snapshot of the store while a client
+//! reads it. `create` is that client (`source` is what it reads), `inspect` checks that a backup is
+//! complete, and `restore` creates the data directory of a new metadata server from it. `records`,
+//! `holes` and `manifest` are the files. `held` asks the chains how much they hold of each file,
+//! and `losses` derives what has changed since the backup.
 //!
-//! Invariant: a directory with a manifest is a complete backup. It is written under another name, and renamed when
-//! everything in it is on stable storage.
+//! Invariant: a directory with a manifest is a complete backup. It is written under another name,
+//! and renamed when everything in it is on stable storage.
 
 pub mod check;
 pub mod create;
@@ -194,7 +195,8 @@ fn sync_dir(path: &Path) -> Result<(), BackupError> {
 struct Unfinished(Option<PathBuf>);
 
 impl Unfinished {
-    /// Creates the directory. Only its owner may read it, because the backup contains the file names of all users.
+    /// Creates the directory. Only its owner may read it, because the backup contains the file
+    /// names of all users.
     fn create(path: &Path, hint: &'static str) -> Result<Self, BackupError> {
         use std::os::unix::fs::DirBuilderExt as _;
         match std::fs::DirBuilder::new().mode(0o700).create(path) {

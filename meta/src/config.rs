@@ -19,7 +19,8 @@ const CACHE_BYTES_MAX: u64 = 1 << 40;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KvKind {
-    /// A store in the data directory, which is a cache of the chains by default. One metadata server serves.
+    /// A store in the data directory, which is a cache of the chains by default. One metadata
+    /// server serves.
     #[default]
     Embedded,
     /// FoundationDB.
@@ -34,16 +35,18 @@ pub struct MetaConfig {
     pub node_id: u32,
     /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// Addresses that other processes are told, best first; empty: the one that this server listens on.
+    /// Addresses that other processes are told, best first; empty: the one that this server listens
+    /// on.
     pub advertise: Vec<String>,
     /// Address of the admin port: /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,
-    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    /// The name under which operators see this server, and to which its admin port answers; empty:
+    /// that of the machine.
     pub name: String,
     /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
-    /// start` lets it make a key in its data directory.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open
+    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
     pub key: PathBuf,
     /// Directory of this server, with the embedded store.
     pub data: PathBuf,
@@ -55,24 +58,28 @@ pub struct MetaConfig {
     pub fdb_cluster_file: PathBuf,
     /// Prefix of the keys of this file system in FoundationDB, 1 to 64 bytes.
     pub fdb_prefix: String,
-    /// With FoundationDB: for how many milliseconds other servers still tell this one of changes in a directory that its clients no longer use.
-    /// After that, the next use of the directory costs a commit.
+    /// With FoundationDB: for how many milliseconds other servers still tell this one of changes in
+    /// a directory that its clients no longer use. After that, the next use of the directory costs
+    /// a commit.
     pub mark_ms: u64,
     /// Bytes per chunk of new files: a power of two from 65536 to 67108864.
     pub chunk_size: u32,
     /// Number of chains over which a new file is spread, if there are that many.
     pub stripe_size: u32,
-    /// Grace period, in milliseconds, before the chunks of an unlinked file are removed; other clients may still read them,
-    /// unless the file has frozen layers.
+    /// Grace period, in milliseconds, before the chunks of an unlinked file are removed; other
+    /// clients may still read them, unless the file has frozen layers.
     pub garbage_grace_ms: u64,
-    /// How often, in milliseconds, the garbage collector looks for entries that other servers have queued.
+    /// How often, in milliseconds, the garbage collector looks for entries that other servers have
+    /// queued.
     pub garbage_scan_ms: u64,
     /// How often, in seconds, the chains are searched for chunks without an inode.
     pub orphan_scan_s: u64,
-    /// How long, in seconds, work waits that only saves space: a file has to be unchanged for this long before its layers are rewritten,
-    /// clones are filled this long after their snapshot has lost its name, and the data of snapshots is measured this often.
+    /// How long, in seconds, work waits that only saves space: a file has to be unchanged for this
+    /// long before its layers are rewritten, clones are filled this long after their snapshot has
+    /// lost its name, and the data of snapshots is measured this often.
     pub cleanup_delay_s: u64,
-    /// Files with fewer bytes keep their replicas in a fileset with a coded table. Each shard takes at least 64 KiB on its disk.
+    /// Files with fewer bytes keep their replicas in a fileset with a coded table. Each shard takes
+    /// at least 64 KiB on its disk.
     pub coded_bytes_min: u64,
     /// Log filter, for example "meta=debug,info".
     pub log: String,

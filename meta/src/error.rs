@@ -1,7 +1,7 @@
 //! Why an operation on the namespace failed, and the status that the client gets.
 //!
-//! `Needs` is not a failure. An operation only talks to the key-value store. With `Needs` it asks the service for
-//! something from outside: `service` gets it and runs the operation again.
+//! `Needs` is not a failure. An operation only talks to the key-value store. With `Needs` it asks
+//! the service for something from outside: `service` gets it and runs the operation again.
 
 use kv::{AsKvError, KvError};
 use types::{

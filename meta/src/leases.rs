@@ -1,12 +1,14 @@
-//! Leases: clients may use what they know of the namespace without asking, and this server tells them before it changes
-//! (protocol LE1 to LE8).
+//! Leases: clients may use what they know of the namespace without asking, and this server tells
+//! them before it changes (protocol LE1 to LE8).
 //!
-//! `table` knows who may know what. `recent` knows which changes a reply may lack. `store` finds out what a transaction
-//! changes, and makes its commit wait until all others have been told. So no operation can forget to tell them. `recall` has the
-//! write leases, for which it waits in the same way.
+//! `table` knows who may know what. `recent` knows which changes a reply may lack. `store` finds
+//! out what a transaction changes, and makes its commit wait until all others have been told. So no
+//! operation can forget to tell them. `recall` has the write leases, for which it waits in the same
+//! way.
 //!
-//! If several servers share the store, each keeps the leases of its own clients in this way. `marks` in the store say which other servers a
-//! change has to tell (`shared`), and `homes` says which server has the term of a client.
+//! If several servers share the store, each keeps the leases of its own clients in this way.
+//! `marks` in the store say which other servers a change has to tell (`shared`), and `homes` says
+//! which server has the term of a client.
 
 mod busy;
 mod earlier;
@@ -59,7 +61,8 @@ use self::{
 };
 pub use self::{readers::OpenElsewhere, recall::Reading};
 
-/// How long a `Follow` without notices waits. A client whose polls are answered this late still has two thirds of its term.
+/// How long a `Follow` without notices waits. A client whose polls are answered this late still has
+/// two thirds of its term.
 const POLL_WAIT: Duration = Duration::from_millis(600);
 
 /// How long a `Follow` without notices waits while removals wait for the next request of the
@@ -87,9 +90,11 @@ pub struct LeaseServer {
     ending: Shutdown,
     env: Env,
     table: Mutex<Table>,
-    /// Notified when clients have confirmed notices, have begun a term, or have given back write leases.
+    /// Notified when clients have confirmed notices, have begun a term, or have given back write
+    /// leases.
     confirmed: Notify,
-    /// Locked while the records of clients are changed: shared to store one, and alone to remove some.
+    /// Locked while the records of clients are changed: shared to store one, and alone to remove
+    /// some.
     noting: tokio::sync::RwLock<()>,
     /// Wakes the worker that writes marks.
     marks_wanted: Notify,
@@ -117,8 +122,9 @@ pub(crate) struct Announced<'a> {
     leases: &'a LeaseServer,
     author: Option<Changer>,
     facts: Vec<Fact>,
-    /// The inodes of files that are removed although the author does not expect it. Like all others, it gets no lease on them. Otherwise
-    /// its programs could open such a file after it has answered that none has it open.
+    /// The inodes of files that are removed although the author does not expect it. Like all
+    /// others, it gets no lease on them. Otherwise its programs could open such a file after it has
+    /// answered that none has it open.
     unexpected: Vec<Fact>,
     /// To be set before the commit, and again after it.
     pub(crate) ending: Ending,
@@ -253,8 +259,8 @@ impl LeaseServer {
         }
     }
 
-    /// Renews the term of a client, or begins a new one. Returns when there are notices, or after a moment. `None` if this server must not
-    /// give the client a term.
+    /// Renews the term of a client, or begins a new one. Returns when there are notices, or after a
+    /// moment. `None` if this server must not give the client a term.
     async fn poll(&self, client: ClientId, request: &FollowRequest) -> Option<FollowReply> {
         let now = self.env.now();
         let until = now + TERM + MARGIN;
@@ -297,7 +303,8 @@ impl LeaseServer {
         }
     }
 
-    /// Answers all polls at once from now on, because a server that shuts down waits for them (protocol OP18).
+    /// Answers all polls at once from now on, because a server that shuts down waits for them
+    /// (protocol OP18).
     pub(crate) fn end_polls(&self) {
         self.ending.trigger();
     }
@@ -344,7 +351,8 @@ impl LeaseServer {
         granted
     }
 
-    /// Waits for a moment until the marks that `grant` has missed are stored. Returns false if they are not.
+    /// Waits for a moment until the marks that `grant` has missed are stored. Returns false if they
+    /// are not.
     pub(crate) async fn until_marked(&self, units: &[Unit]) -> bool {
         let until = self.env.now() + MARK_WAIT;
         loop {
@@ -366,7 +374,8 @@ impl LeaseServer {
         }
     }
 
-    /// Marks the group of a new inode, so that its creator gets a lease. The request has not read anything yet.
+    /// Marks the group of a new inode, so that its creator gets a lease. The request has not read
+    /// anything yet.
     pub(crate) async fn mark_group(&self, inode: InodeId, asking: &mut Asking) {
         let unit = Unit::of_file(inode);
         let is_marked = self
@@ -388,8 +397,8 @@ impl LeaseServer {
         self.table.lock().notify_client(client, &[fact], now)
     }
 
-    /// Waits until other clients use nothing any more that the previous server has told them. A change that `removes` files also waits until
-    /// they have asked for their open files.
+    /// Waits until other clients use nothing any more that the previous server has told them. A
+    /// change that `removes` files also waits until they have asked for their open files.
     pub(crate) async fn until_terms_end(
         &self,
         client: Option<ClientId>,
@@ -406,8 +415,8 @@ impl LeaseServer {
         }
     }
 
-    /// Tells all other clients what is about to change. Returns when none of them uses it any more. `is_foreign` says that another server
-    /// makes the change.
+    /// Tells all other clients what is about to change. Returns when none of them uses it any more.
+    /// `is_foreign` says that another server makes the change.
     pub(crate) async fn announce(
         &self,
         author: Option<Changer>,
@@ -468,7 +477,8 @@ impl LeaseServer {
         }
     }
 
-    /// Makes all clients give up their leases, because this server is about to end. Returns those that have not done so in time.
+    /// Makes all clients give up their leases, because this server is about to end. Returns those
+    /// that have not done so in time.
     pub(crate) async fn end_leases(&self) -> BTreeSet<ClientId> {
         let mut notified = self.table.lock().end_all_leases(self.env.now());
         let _all_have = self

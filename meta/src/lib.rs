@@ -1,12 +1,14 @@
 //! Metadata servers: the namespace in a transactional key-value store.
 //!
-//! Layers from top to bottom: `server` is the process. `service` turns requests into transactions, and `merge` combines
-//! several requests into one transaction. `ops` has one file per operation, `store` one file per kind of key.
-//! `truncate`, `gc`, `orphans` and `prune` work outside the transactions of requests. The rules that need no store are
-//! pure functions: `permission`, `length`, `resolve`, `chain_picker`.
+//! Layers from top to bottom: `server` is the process. `service` turns requests into transactions,
+//! and `merge` combines several requests into one transaction. `ops` has one file per operation,
+//! `store` one file per kind of key. `truncate`, `gc`, `orphans` and `prune` work outside the
+//! transactions of requests. The rules that need no store are pure functions: `permission`,
+//! `length`, `resolve`, `chain_picker`.
 //!
-//! Invariant: the store holds all durable state. The leases of clients are only in memory, at the server with which
-//! each has its term. On FoundationDB all servers serve, and tell each other of changes (protocol MS1 to MS10).
+//! Invariant: the store holds all durable state. The leases of clients are only in memory, at the
+//! server with which each has its term. On FoundationDB all servers serve, and tell each other of
+//! changes (protocol MS1 to MS10).
 
 pub mod background;
 pub mod config;

@@ -1,8 +1,9 @@
 //! Lets operations add to a quota or cache that is nearly full (protocol QU2).
 //!
-//! Transactions read the counters without conflict, because all writers of a directory change them. So they do not see what others are
-//! adding at the same time. Near a limit, an operation therefore needs an `GrowthPermit` first, which one server for each
-//! directory remembers until the operation has ended.
+//! Transactions read the counters without conflict, because all writers of a directory change them.
+//! So they do not see what others are adding at the same time. Near a limit, an operation therefore
+//! needs an `GrowthPermit` first, which one server for each directory remembers until the operation
+//! has ended.
 
 use std::{collections::BTreeMap, fmt::Debug, sync::Arc};
 
@@ -61,8 +62,9 @@ impl Limiters {
 /// What this server remembers about one directory.
 #[derive(Debug, Default)]
 pub(crate) struct Limiter {
-    /// Locked while an admission is decided, or files are removed. The value is the time from which the search for old files continues,
-    /// because a store may be slow to skip the keys that it has just removed.
+    /// Locked while an admission is decided, or files are removed. The value is the time from which
+    /// the search for old files continues, because a store may be slow to skip the keys that it has
+    /// just removed.
     pub(crate) position: tokio::sync::Mutex<u64>,
     /// The sum of all admissions.
     pub(crate) admitted: watch::Sender<Amount>,

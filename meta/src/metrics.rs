@@ -16,11 +16,13 @@ const ORPHAN_CHUNKS: &str = "penstock_meta_orphan_chunks_total";
 const SESSIONS_PRUNED: &str = "penstock_meta_sessions_pruned_total";
 /// Changes of which this server has told another one, because that server's clients may know them.
 const TELLS: &str = "penstock_meta_tells_total";
-/// The marks of this server in FoundationDB: the directories and groups of files that its clients may know.
+/// The marks of this server in FoundationDB: the directories and groups of files that its clients
+/// may know.
 const MARKS: &str = "penstock_meta_marks";
 /// How often other servers have retired this one although it ran.
 const RETIREMENTS: &str = "penstock_meta_retirements_total";
-/// Images of the namespace that this server has written to the chains, each of which has replaced a long log.
+/// Images of the namespace that this server has written to the chains, each of which has replaced a
+/// long log.
 const IMAGES: &str = "penstock_meta_images_total";
 
 /// Counts a new image.

@@ -1,10 +1,13 @@
-//! The namespace on the chains (protocol NL1 to NL8, ADR 0066): an image and a log, which are files without names.
+//! The namespace on the chains (protocol NL1 to NL8, ADR 0066): an image and a log, which are files
+//! without names.
 //!
-//! The embedded store of each server is a cache of them (`caches`). A server first brings it up to date, and follows the log (`following`). If
-//! the log stands still, it appends an entry and serves (`serving`), until an append fails. `frames` has the bytes, and `files` the requests.
+//! The embedded store of each server is a cache of them (`caches`). A server first brings it up to
+//! date, and follows the log (`following`). If the log stands still, it appends an entry and serves
+//! (`serving`), until an append fails. `frames` has the bytes, and `files` the requests.
 //!
-//! Invariants: **an entry is appended only at the end of the log,** so all servers see one order of commits, also if two believe that they serve.
-//! A server answers reads only for `VALID` after it has begun an append that succeeded, and the next one waits for longer than that.
+//! Invariants: **an entry is appended only at the end of the log,** so all servers see one order of
+//! commits, also if two believe that they serve. A server answers reads only for `VALID` after it
+//! has begun an append that succeeded, and the next one waits for longer than that.
 
 pub mod caches;
 pub(crate) mod files;
@@ -39,7 +42,8 @@ use crate::{
 const HEARTBEAT: Duration = Duration::from_millis(500);
 /// For how long a server answers reads after it has begun an append that succeeded.
 const VALID: Duration = Duration::from_millis(1500);
-/// How long the log must stand still before another server takes over. The margin is for clocks with different speeds.
+/// How long the log must stand still before another server takes over. The margin is for clocks
+/// with different speeds.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(3);
 const _: () = assert!(
     exceeds(VALID, &[HEARTBEAT, HEARTBEAT]) && exceeds(TAKEOVER_AFTER, &[VALID, HEARTBEAT])
@@ -77,7 +81,8 @@ impl From<KvError> for Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Applied {
     position: Position,
-    /// The number under which the last process with this directory has served. That process has ended, because the directory is locked.
+    /// The number under which the last process with this directory has served. That process has
+    /// ended, because the directory is locked.
     own: Option<u64>,
 }
 

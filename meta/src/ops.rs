@@ -1,8 +1,10 @@
-//! The operations on the namespace: one file and one serializable transaction for each (protocol N1).
+//! The operations on the namespace: one file and one serializable transaction for each
+//! (protocol N1).
 //!
-//! An operation talks to its transaction only. Everything else that it needs is in its `Context`, which is fixed before
-//! the first attempt. So it can run again after a conflict, and tests can state which keys it reads and writes
-//! (`tests/conflicts.rs`). When an operation finds that it needs something from outside, it returns a `Need`.
+//! An operation talks to its transaction only. Everything else that it needs is in its `Context`,
+//! which is fixed before the first attempt. So it can run again after a conflict, and tests can
+//! state which keys it reads and writes (`tests/conflicts.rs`). When an operation finds that it
+//! needs something from outside, it returns a `Need`.
 
 pub mod acl;
 pub mod attributes;
@@ -63,16 +65,18 @@ pub use crate::leases::Reading;
 /// An operation on the namespace.
 #[async_trait]
 pub trait Operation: uses::Using {
-    /// Whether results are stored, so that a retry of a request gets the first result (protocol N2). The other
-    /// operations do no harm when they run twice.
+    /// Whether results are stored, so that a retry of a request gets the first result
+    /// (protocol N2). The other operations do no harm when they run twice.
     const RECORDED: bool;
     /// Whether the operation may create an inode.
     const MAKES_INODE: bool = false;
-    /// Whether the caller is treated like any other client: it is told of the changes, and has to give back its write leases. That is for
-    /// operations whose reply cannot say all that they have changed.
+    /// Whether the caller is treated like any other client: it is told of the changes, and has to
+    /// give back its write leases. That is for operations whose reply cannot say all that they have
+    /// changed.
     const TELLS_CALLER: bool = false;
 
-    /// What the operation does if another client has the write lease of a file that it reads, although it changes nothing (protocol DU2).
+    /// What the operation does if another client has the write lease of a file that it reads,
+    /// although it changes nothing (protocol DU2).
     const READING: Reading = Reading::Attributes;
 
     /// Whether the result of this request is stored.
@@ -80,12 +84,14 @@ pub trait Operation: uses::Using {
         Self::RECORDED
     }
 
-    /// Whether the request changes nothing and its result can be cached. Then it is worth waiting for marks (protocol MS2).
+    /// Whether the request changes nothing and its result can be cached. Then it is worth waiting
+    /// for marks (protocol MS2).
     fn is_read(_request: &Self::Request) -> bool {
         false
     }
 
-    /// The keys that the operation reads in any case. They are read at once when the store is remote.
+    /// The keys that the operation reads in any case. They are read at once when the store is
+    /// remote.
     fn first_reads(_request: &Self::Request) -> Vec<Vec<u8>> {
         Vec::new()
     }
@@ -95,12 +101,14 @@ pub trait Operation: uses::Using {
         Vec::new()
     }
 
-    /// The inodes in this response that a program may open next. A client with a grant gets capabilities for them.
+    /// The inodes in this response that a program may open next. A client with a grant gets
+    /// capabilities for them.
     fn files(_response: &Self::Response) -> Vec<&Inode> {
         Vec::new()
     }
 
-    /// For `Reading::Names`: removes the attributes of files from a response, because other clients have written some of them.
+    /// For `Reading::Names`: removes the attributes of files from a response, because other clients
+    /// have written some of them.
     fn drop_attributes(_response: &mut Self::Response) {}
 
     /// The hold of a request that may remove the last name of a file.
@@ -229,9 +237,11 @@ pub struct Context<'a> {
     pub has_tasks: AtomicBool,
     /// Set when the response is that of an earlier attempt, so that it may be old.
     pub replayed: AtomicBool,
-    /// Set when the client may not list a directory. It gets no lease then, because the notices of a lease contain names.
+    /// Set when the client may not list a directory. It gets no lease then, because the notices of
+    /// a lease contain names.
     pub hides_names: AtomicBool,
-    /// The client that manages the locks of the file was asked for them, and has not stored them in time.
+    /// The client that manages the locks of the file was asked for them, and has not stored them in
+    /// time.
     pub locks_are_kept: bool,
     /// Files that other clients have open.
     pub open_elsewhere: Arc<OpenElsewhere>,
@@ -246,7 +256,8 @@ pub struct AskedChains {
     pub truncate_version: TruncateVersion,
     /// The version that its stack had when the chains were asked.
     pub stack_version: u64,
-    /// For a final count of the holes: the modification time and the length that it had then. The report of a write changes one of them.
+    /// For a final count of the holes: the modification time and the length that it had then. The
+    /// report of a write changes one of them.
     pub content: Option<(i64, u64)>,
     /// Its length.
     pub length: u64,
@@ -309,8 +320,8 @@ impl Context<'_> {
         self.has_tasks.store(true, Ordering::Relaxed);
     }
 
-    /// Removes an inode that has no names and no sessions left. The collector removes its chunks. If other clients have the file
-    /// open, they get sessions that keep it.
+    /// Removes an inode that has no names and no sessions left. The collector removes its chunks.
+    /// If other clients have the file open, they get sessions that keep it.
     async fn discard(&self, txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
         let readers = self.open_elsewhere.allowed_readers(inode);
         if !readers.is_empty() {
@@ -361,7 +372,8 @@ fn seen_name(parent: InodeId, name: &[u8], inodes: &[&Inode]) -> Vec<Fact> {
     seen
 }
 
-/// What the response to a change of names says: what these names lead to now, and the attributes of their directories.
+/// What the response to a change of names says: what these names lead to now, and the attributes of
+/// their directories.
 fn seen_change(names: &[Name<'_>], changed: &ChangedNames) -> Vec<Fact> {
     let names = names.iter().map(
         |Name {
@@ -395,7 +407,8 @@ fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
     }
 }
 
-/// Gives an inode a name in `directory`, and returns both. The operation has read `resolve::keys_to_change`.
+/// Gives an inode a name in `directory`, and returns both. The operation has read
+/// `resolve::keys_to_change`.
 async fn new_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -409,8 +422,8 @@ async fn new_name(
     Ok(NewName { inode, directory })
 }
 
-/// The inode as clients see it: a directory gets the times and the link count that its content determines. A truncate
-/// that has not finished is hidden.
+/// The inode as clients see it: a directory gets the times and the link count that its content
+/// determines. A truncate that has not finished is hidden.
 async fn shown(txn: &mut dyn Transaction, inode: Inode) -> Result<Inode, MetaError> {
     let mut inode = store::with_content(txn, inode).await?;
     if inode.is_in_snapshot() && inode.nlink > 0 {

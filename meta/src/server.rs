@@ -1,8 +1,8 @@
 //! A running metadata server. What all roles have in common is in the crate `role`.
 //!
-//! Order of the start: data directory, store, listening, background tasks. The first task is `settling`: until it has
-//! found that the store is the one that the cluster uses, requests are refused and the other tasks wait. At the end the
-//! store is closed last.
+//! Order of the start: data directory, store, listening, background tasks. The first task is
+//! `settling`: until it has found that the store is the one that the cluster uses, requests are
+//! refused and the other tasks wait. At the end the store is closed last.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -59,8 +59,9 @@ use crate::{
     store::{self, bootstrap, filesets::tasks::Lane},
 };
 
-/// How long background tasks have to end. Then they are aborted, which each of them allows. Some wait in long polls, and a successor cannot
-/// open the store before they have ended (protocol OP18).
+/// How long background tasks have to end. Then they are aborted, which each of them allows. Some
+/// wait in long polls, and a successor cannot open the store before they have ended
+/// (protocol OP18).
 const TASK_LIMIT: Duration = Duration::from_millis(50);
 
 /// Why a metadata server does not start.
@@ -205,7 +206,8 @@ pub fn serve_remote(
     })
 }
 
-/// Starts a metadata server on an endpoint and a store of the caller; returns once it listens. No other process with this `lock` may run.
+/// Starts a metadata server on an endpoint and a store of the caller; returns once it listens. No
+/// other process with this `lock` may run.
 ///
 /// # Errors
 /// See `ServeError`.
@@ -337,7 +339,8 @@ impl Links {
             mgmtd: self.mgmtd.clone(),
             routing: self.routing.clone(),
         };
-        // Random, so that servers that start together do not put their first files on the same chain.
+        // Random, so that servers that start together do not put their first files on the same
+        // chain.
         let first_base = u32::try_from(self.env.random_below(1 << 16)).expect("below a u32");
         let picker = ChainPicker::new(config.chunk_size, config.stripe_size, first_base);
         Namespace::new(

@@ -1,5 +1,5 @@
-//! Runs the operations on the namespace: in transactions, with retries and stored results. Gets for them what they need
-//! from outside.
+//! Runs the operations on the namespace: in transactions, with retries and stored results. Gets for
+//! them what they need from outside.
 
 mod admissions;
 mod attempts;
@@ -68,14 +68,15 @@ use crate::{
 
 pub use self::routes::router;
 
-/// How often in a row `Namespace::end_closed` ends new sessions. A file without a name is not opened that often, but an attacker could
-/// answer each notice with a session that it ends at once.
+/// How often in a row `Namespace::end_closed` ends new sessions. A file without a name is not
+/// opened that often, but an attacker could answer each notice with a session that it ends at once.
 const LATE_ROUNDS_MAX: usize = 16;
 
 /// The result of an operation.
 struct Ran<T> {
     response: T,
-    /// It is as new as the request, and the client may get a lease on it. The response of an earlier attempt can be older.
+    /// It is as new as the request, and the client may get a lease on it. The response of an
+    /// earlier attempt can be older.
     is_new: bool,
     /// See `LeasedKv::is_alone`.
     is_alone: bool,
@@ -165,7 +166,8 @@ impl Namespace {
         })
     }
 
-    /// Returns the number of requests so far. Background tasks use it to find out whether clients are active.
+    /// Returns the number of requests so far. Background tasks use it to find out whether clients
+    /// are active.
     pub(crate) fn served(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }
@@ -175,7 +177,8 @@ impl Namespace {
         self.other_owner(duty.into()).is_none()
     }
 
-    /// The other server that has a duty, according to the map that this one knows. `None` if it is this one.
+    /// The other server that has a duty, according to the map that this one knows. `None` if it is
+    /// this one.
     fn other_owner(&self, duty: u64) -> Option<ProcessId> {
         let peers = self.leases.peers()?;
         duty::other_owner(duty, &self.cluster.routing(), self.cluster.node(), |node| {
@@ -243,7 +246,8 @@ impl Namespace {
             let author = Author::new(caller.client, deadline);
             let finished = self.truncates.finish(inode.id, Some(entry), Some(author));
             let (response, is_new) = match finished.await {
-                // The file was cut and then removed. With an error, the client would cut the file that has the name now.
+                // The file was cut and then removed. With an error, the client would cut the file
+                // that has the name now.
                 Err(MetaError::Stale { .. }) => (as_cut(changed.response), false),
                 finished => (finished?, true),
             };
@@ -252,7 +256,8 @@ impl Namespace {
         Ok(changed)
     }
 
-    /// Handles a report of a length. For fsync, waits until all commits so far are on stable storage.
+    /// Handles a report of a length. For fsync, waits until all commits so far are on stable
+    /// storage.
     ///
     /// # Errors
     /// The error of the operation, or of the sync.
@@ -330,7 +335,8 @@ impl Namespace {
         Ok(())
     }
 
-    /// Ends a session without a report. The caller ends the sessions that this has stored too late (`end_closed`).
+    /// Ends a session without a report. The caller ends the sessions that this has stored too late
+    /// (`end_closed`).
     async fn end_in(
         &self,
         ctx: &mut Context<'_>,
@@ -343,11 +349,12 @@ impl Namespace {
         self.until_satisfied(&kv, ctx, deadline, &lost).await
     }
 
-    /// Ends the sessions of files that were closed elsewhere while an operation stored these sessions (protocol DU9). To be called after
-    /// each transaction that may remove files.
+    /// Ends the sessions of files that were closed elsewhere while an operation stored these
+    /// sessions (protocol DU9). To be called after each transaction that may remove files.
     pub(crate) async fn end_closed(&self, open: &OpenElsewhere, deadline: Instant) {
         let mut ended = open.ended();
-        // The end of the last session asks the clients again, so the same can happen to their new sessions.
+        // The end of the last session asks the clients again, so the same can happen to their new
+        // sessions.
         for _ in 0..LATE_ROUNDS_MAX {
             for (inode, (client, session)) in std::mem::take(&mut ended) {
                 let caller = own_caller(client);
@@ -383,7 +390,8 @@ impl Namespace {
         }
     }
 
-    /// Runs a transaction of this server's own, as root, until it has all that it needs. All clients are told of its changes.
+    /// Runs a transaction of this server's own, as root, until it has all that it needs. All
+    /// clients are told of its changes.
     pub(crate) async fn run_own<T: Send>(
         &self,
         deadline: Instant,
@@ -412,7 +420,8 @@ impl Namespace {
         result
     }
 
-    /// Gets what an operation needs, so that it can run again. In a box, because that may run other operations.
+    /// Gets what an operation needs, so that it can run again. In a box, because that may run other
+    /// operations.
     fn satisfy<'a>(
         &'a self,
         ctx: &'a mut Context<'_>,
@@ -500,7 +509,8 @@ impl Namespace {
                     // The operation still needs what it has asked for before.
                     growth.needed = growth.needed.plus(held.amount.minus(growth.needed));
                 }
-                // Operations wait for a quota first and for a cache second, so they never wait for each other in a circle.
+                // Operations wait for a quota first and for a cache second, so they never wait for
+                // each other in a circle.
                 ctx.admissions.retain(|held| held.id.kind < growth.id.kind);
                 let admission = Box::pin(self.admit_anywhere(growth, deadline)).await?;
                 ctx.admissions.push(Arc::new(admission));

@@ -1,6 +1,8 @@
-//! The records in the key-value store: one file for each kind of key, with its encoding and decoding.
+//! The records in the key-value store: one file for each kind of key, with its encoding and
+//! decoding.
 //!
-//! The table of keys is in `docs/internals/format/kv.md`. Invariant: only these files build keys of the namespace.
+//! The table of keys is in `docs/internals/format/kv.md`. Invariant: only these files build keys of
+//! the namespace.
 
 pub mod bootstrap;
 pub mod data_set;
@@ -35,7 +37,8 @@ use types::{
 use self::server::counters;
 use crate::error::MetaError;
 
-/// The ranges of records that are soon removed again. The embedded store keeps them in a tree of their own.
+/// The ranges of records that are soon removed again. The embedded store keeps them in a tree of
+/// their own.
 pub fn short_lived() -> Vec<KeyRange> {
     let prefixes = [
         garbage::PREFIX,
@@ -47,7 +50,8 @@ pub fn short_lived() -> Vec<KeyRange> {
     prefixes.map(|prefix| KeyRange::prefix(&prefix)).into()
 }
 
-/// The ranges whose first records are read again and again, while they are being removed. The embedded store skips the removed ones.
+/// The ranges whose first records are read again and again, while they are being removed. The
+/// embedded store skips the removed ones.
 pub fn queues() -> Vec<KeyRange> {
     use filesets::{cloning, past, references, tasks, trash, work};
     let prefixes = [
@@ -62,11 +66,12 @@ pub fn queues() -> Vec<KeyRange> {
     prefixes.map(|prefix| KeyRange::prefix(&prefix)).into()
 }
 
-/// The number of inodes whose records are neighbours: files that are created together are often read and removed
-/// together.
+/// The number of inodes whose records are neighbours: files that are created together are often
+/// read and removed together.
 const NEIGHBOURS: u64 = 64;
 
-/// The key of a record that belongs to one inode. Groups of neighbours are spread over the key space (ADR 0015).
+/// The key of a record that belongs to one inode. Groups of neighbours are spread over the key
+/// space (ADR 0015).
 pub fn inode_key(prefix: [u8; 4], inode: InodeId) -> [u8; 12] {
     let (group, place) = (inode.0 / NEIGHBOURS, inode.0 % NEIGHBOURS);
     let [a, b, c, d, e, f, g, h] = group.to_le_bytes();
@@ -98,7 +103,8 @@ pub fn content_keys(directory: InodeId) -> [Vec<u8>; 2] {
     ]
 }
 
-/// Completes the inode of a directory with its times and its number of subdirectories, which have records of their own.
+/// Completes the inode of a directory with its times and its number of subdirectories, which have
+/// records of their own.
 pub async fn with_content(txn: &mut dyn Transaction, inode: Inode) -> Result<Inode, MetaError> {
     if inode.kind() != FileKind::Directory {
         return Ok(inode);

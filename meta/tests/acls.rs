@@ -1,4 +1,5 @@
-//! ACLs: who has access, who can set them, and what new files inherit from their directory (acl(5)).
+//! ACLs: who has access, who can set them, and what new files inherit from their directory
+//! (acl(5)).
 
 use types::{
     acl::{ACCESS_ATTRIBUTE, Acl, DEFAULT_ATTRIBUTE, ExtendedAcl, NamedRights},

@@ -1,5 +1,5 @@
-//! Backups of a namespace. A backup contains all records of one version, is refused when anything is missing or
-//! damaged, and is restored completely.
+//! Backups of a namespace. A backup contains all records of one version, is refused when anything
+//! is missing or damaged, and is restored completely.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! What a whole metadata server spends on one request: the network, the leases, the operation and the embedded store.
+//! What a whole metadata server spends on one request: the network, the leases, the operation and
+//! the embedded store.
 #![allow(
     unsafe_code,
     reason = "it counts the calls of the allocator and of the C library's clock"
@@ -75,13 +76,15 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut c_void) -> c_int {
     c_int::try_from(result).unwrap_or(-1)
 }
 
-/// The median counts of `FILES` requests. Some requests also pay for timers, and for buffers that many share.
+/// The median counts of `FILES` requests. Some requests also pay for timers, and for buffers that
+/// many share.
 async fn spent(request: impl AsyncFn(u64)) -> [u64; 2] {
     let (env, mut spent) = (Env::real(), [Vec::new(), Vec::new()]);
     for number in 0..FILES {
         let (begun, before) = (env.now(), COUNTS.each_ref().map(|it| it.load(Relaxed)));
         request(number).await;
-        // The store counts as idle after this time. Otherwise it depends on the speed of the machine which thread commits the next one.
+        // The store counts as idle after this time. Otherwise it depends on the speed of the
+        // machine which thread commits the next one.
         let idle = 6 * (env.now() - begun);
         SKIPPED_NS.fetch_add(i64::try_from(idle.as_nanos()).unwrap(), Relaxed);
         for which in 0..2 {

@@ -22,7 +22,8 @@ use crate::{
 };
 
 impl World {
-    /// Fills a directory with two files of this length, and renames it. Returns the directory below it, and the second file, which is there.
+    /// Fills a directory with two files of this length, and renames it. Returns the directory below
+    /// it, and the second file, which is there.
     async fn unpack(&self, top: InodeId, name: &str, length: u64) -> (InodeId, InodeId) {
         let directory = self.mkdir(top, "unpacked").await;
         let below = self.mkdir(directory, "below").await;

@@ -1,7 +1,8 @@
-//! Tests the tables in `docs/internals/design/metadata.md`: which operations conflict with each other, and how many reads and
-//! writes each of them needs.
+//! Tests the tables in `docs/internals/design/metadata.md`: which operations conflict with each
+//! other, and how many reads and writes each of them needs.
 //!
-//! Two concurrent transactions can both commit if neither writes what the other has read for conflict.
+//! Two concurrent transactions can both commit if neither writes what the other has read for
+//! conflict.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
-//! Which keys each operation reads for conflict, and which it writes (protocol N1). `docs/internals/design/metadata.md` has the
-//! same as a table. It determines which operations conflict.
+//! Which keys each operation reads for conflict, and which it writes (protocol N1).
+//! `docs/internals/design/metadata.md` has the same as a table. It determines which operations
+//! conflict.
 
 use std::sync::{Arc, atomic::AtomicBool};
 

@@ -1,4 +1,5 @@
-//! Data sets: listings of buckets become files (protocol DS1 to DS4 and DS13), which cannot be changed.
+//! Data sets: listings of buckets become files (protocol DS1 to DS4 and DS13), which cannot be
+//! changed.
 
 use std::collections::BTreeMap;
 

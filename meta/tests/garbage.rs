@@ -1,4 +1,5 @@
-//! Removed files: their data is deleted when no client needs it any more, and not before (protocol N6).
+//! Removed files: their data is deleted when no client needs it any more, and not before
+//! (protocol N6).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Sends invalid requests to every method of a metadata server. None of them may harm the server or existing files.
+//! Sends invalid requests to every method of a metadata server. None of them may harm the server or
+//! existing files.
 
 use std::{sync::Arc, time::Duration};
 
@@ -269,8 +270,8 @@ async fn invalid_requests_to_every_method_damage_neither_the_store_nor_files_of_
     }
     assert_eq!(panics::take(), Vec::<String>::new());
     check(&*world.kv).await;
-    // Every user may give any file another name in a directory of their own (link(2)), and lock every file that they
-    // can read (flock(2)).
+    // Every user may give any file another name in a directory of their own (link(2)), and lock
+    // every file that they can read (flock(2)).
     let found = world.lookup(kept, "file").await.unwrap();
     let mut expected = file.clone();
     expected.nlink = found.nlink;

@@ -1,5 +1,5 @@
-//! Retries: sending a request twice changes the namespace once and returns the same result (protocol N2), also when the
-//! store did not say whether a commit took effect.
+//! Retries: sending a request twice changes the namespace once and returns the same result
+//! (protocol N2), also when the store did not say whether a commit took effect.
 
 use std::time::Duration;
 

@@ -150,7 +150,8 @@ async fn a_lock_excludes_others_from_its_range_until_it_is_released() {
     check(&*world.kv).await;
 }
 
-/// A client that manages the locks of a file stores them when another one needs them (protocol LE9).
+/// A client that manages the locks of a file stores them when another one needs them
+/// (protocol LE9).
 #[tokio::test]
 async fn a_client_is_asked_for_the_locks_that_it_manages() {
     let world = World::new().await;
@@ -164,7 +165,8 @@ async fn a_client_is_asked_for_the_locks_that_it_manages() {
     world.unlock(mine, file, ALL).await;
     // It stores its locks when a server asks for them.
     let returns = async {
-        // Either server can have the request, because it is repeated at the other one after a failed commit.
+        // Either server can have the request, because it is repeated at the other one after a
+        // failed commit.
         let servers = world.both_servers();
         let asked = servers
             .iter()

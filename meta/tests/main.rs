@@ -1,5 +1,5 @@
-//! Tests of the namespace with chunks in memory, one behaviour per file. `store` chooses the key-value store: in
-//! memory, or on disk.
+//! Tests of the namespace with chunks in memory, one behaviour per file. `store` chooses the
+//! key-value store: in memory, or on disk.
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 

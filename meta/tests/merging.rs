@@ -1,5 +1,5 @@
-//! Clients that change one inode at the same time share transactions, and each gets the same result as in a transaction
-//! of its own (protocol N3).
+//! Clients that change one inode at the same time share transactions, and each gets the same result
+//! as in a transaction of its own (protocol N3).
 
 use std::sync::Arc;
 

@@ -1,11 +1,13 @@
-//! Random operations, compared with a plain tree in memory: every result, and periodically the whole state.
+//! Random operations, compared with a plain tree in memory: every result, and periodically the
+//! whole state.
 //!
-//! Writers write to chunks and report lengths as clients do. Some reports have an outdated truncate version, and some
-//! are never sent. When no session is left, the length must be that of the last write or truncate.
+//! Writers write to chunks and report lengths as clients do. Some reports have an outdated truncate
+//! version, and some are never sent. When no session is left, the length must be that of the last
+//! write or truncate.
 //!
-//! Several clients work at the same time on one store. Each has a directory tree of its own, so it can predict every
-//! result. The metadata server crashes at some commits, and other commits fail or have an unknown result. Clients then
-//! retry.
+//! Several clients work at the same time on one store. Each has a directory tree of its own, so it
+//! can predict every result. The metadata server crashes at some commits, and other commits fail or
+//! have an unknown result. Clients then retry.
 
 mod plain;
 
@@ -116,8 +118,9 @@ async fn run_clients(rates: FaultRates, steps: u64) -> Arc<World> {
         }
     }
     for run in &runs {
-        // A run in which an operation hardly ever succeeds tests little. Creating symlinks succeeds least often, but
-        // still five times as often as required here, so that a run of a few thousand steps does not fail by chance.
+        // A run in which an operation hardly ever succeeds tests little. Creating symlinks succeeds
+        // least often, but still five times as often as required here, so that a run of a few
+        // thousand steps does not fail by chance.
         assert_eq!(run.successes.len(), 10, "{:?}", run.successes);
         for (operation, count) in &run.successes {
             assert!(*count > steps / 5000, "{operation} succeeded {count} times");
@@ -292,8 +295,8 @@ impl Run {
         })
     }
 
-    /// Checks the reply to a request that has changed names. Records the session of an inode that was held and has lost
-    /// its last name.
+    /// Checks the reply to a request that has changed names. Records the session of an inode that
+    /// was held and has lost its last name.
     async fn changed(&mut self, hold: Option<Hold>, changed: ChangedNames) {
         self.check_directories(&changed.directories).await;
         let held = hold.and_then(|hold| {

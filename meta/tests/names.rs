@@ -167,7 +167,8 @@ async fn a_symlink_keeps_its_target() {
     assert_eq!((made.mode, made.length()), (0o777, 4095));
     assert_eq!(made.data, InodeData::Symlink { target });
     assert_eq!(world.lookup(ROOT, "link").await, Ok(made.clone()));
-    // A client that wanted to create a file with this name resolves the path again, through the link.
+    // A client that wanted to create a file with this name resolves the path again, through the
+    // link.
     let over = world.create(create(ROOT, "link")).await;
     assert_eq!(over, Err(StatusCode::Stale));
     world.unlink(ROOT, "link").await.unwrap();
@@ -271,7 +272,8 @@ async fn a_long_directory_is_listed_in_pages_while_it_changes() {
             break;
         }
         after = page.entries.last().unwrap().name.clone();
-        // Names that were listed already can be removed, and names that were not reached can be added.
+        // Names that were listed already can be removed, and names that were not reached can be
+        // added.
         world.unlink(dir, seen.last().unwrap()).await.unwrap();
         world.file(dir, &format!("{}x", seen.last().unwrap())).await;
     }

@@ -43,8 +43,8 @@ async fn chunks_written_after_the_removal_of_their_file_are_removed() {
         world.unlink(ROOT, &number.to_string()).await.unwrap();
     }
     world.collect().await;
-    // Two writers continue after a pause. One of them writes to the newest file, whose id the store may not have noted
-    // yet.
+    // Two writers continue after a pause. One of them writes to the newest file, whose id the store
+    // may not have noted yet.
     let (late, newest) = (left[3].clone(), file(&world, "newest").await);
     world.unlink(ROOT, "newest").await.unwrap();
     world.collect().await;

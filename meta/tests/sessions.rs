@@ -108,7 +108,8 @@ async fn only_a_close_that_wrote_changes_the_times() {
     pause().await;
     let length = Some(report(5, &opened));
     let written = world.close(file.id, session, length).await.unwrap();
-    // Less than the pause, but not always zero: if a commit fails, the server waits a moment and tries again.
+    // Less than the pause, but not always zero: if a commit fails, the server waits a moment and
+    // tries again.
     let age = Duration::from_nanos(world.env.wall().0 - written.times.ctime_ns);
     assert!(age < Duration::from_secs(1), "{age:?}");
     assert_eq!(written.times.mtime_ns, signed(written.times.ctime_ns));

@@ -1,4 +1,5 @@
-//! Batches on a database with long round trips and short pages, as FoundationDB has them on a busy day.
+//! Batches on a database with long round trips and short pages, as FoundationDB has them on a busy
+//! day.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,8 +1,10 @@
-//! The store of the tests: in memory, or the one that `PENSTOCK_KV` names: `embedded` (on disk), or `fdb` (FoundationDB,
-//! or the substitute for its client library in `tests/fdb`). For each of these two, a test runs all others on it.
+//! The store of the tests: in memory, or the one that `PENSTOCK_KV` names: `embedded` (on disk), or
+//! `fdb` (FoundationDB, or the substitute for its client library in `tests/fdb`). For each of these
+//! two, a test runs all others on it.
 //!
-//! Most tests run in simulated time, which tokio advances whenever all tasks wait. It must not advance while a store
-//! works on threads of its own. tokio stops the clock while a blocking task runs, so such a task runs beside each call.
+//! Most tests run in simulated time, which tokio advances whenever all tasks wait. It must not
+//! advance while a store works on threads of its own. tokio stops the clock while a blocking task
+//! runs, so such a task runs beside each call.
 
 use std::{
     process::Command,
@@ -128,8 +130,8 @@ impl ReadVersion for ThreadedVersion {
 
 /// Runs `work` while the simulated clock is stopped.
 async fn with_stopped_clock<T>(mut work: BoxFuture<'_, T>) -> T {
-    // This poll passes the waker of this task. The answer may arrive between this poll and the next one, and the future
-    // of FoundationDB wakes the task that polled it first.
+    // This poll passes the waker of this task. The answer may arrive between this poll and the next
+    // one, and the future of FoundationDB wakes the task that polled it first.
     if let Poll::Ready(done) = poll!(&mut work) {
         return done;
     }

@@ -280,7 +280,8 @@ impl World {
         server.namespaces[1] = first;
     }
 
-    /// Replaces the metadata servers by new ones whose commits fail at these rates. The state in memory is lost.
+    /// Replaces the metadata servers by new ones whose commits fail at these rates. The state in
+    /// memory is lost.
     pub(crate) fn restart(&self, rates: FaultRates) -> Arc<FaultyKv> {
         let FaultRates {
             fault_one_in,
@@ -295,7 +296,8 @@ impl World {
         faulty
     }
 
-    /// Runs `work` on a metadata server. When the server crashes, runs it again on the next one, as clients do.
+    /// Runs `work` on a metadata server. When the server crashes, runs it again on the next one, as
+    /// clients do.
     async fn with_retries<T, F>(&self, work: impl Fn(Arc<Namespace>) -> F) -> T
     where
         F: Future<Output = T>,
@@ -338,7 +340,8 @@ impl World {
     /// A new request of `who`.
     pub(crate) fn caller(&self, who: &Identity) -> Caller {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        // Each request gets its own channel, as long as there are no more concurrent requests than channels.
+        // Each request gets its own channel, as long as there are no more concurrent requests than
+        // channels.
         let channel = RequestId(number).channel();
         Caller {
             client: CLIENT,
@@ -385,7 +388,8 @@ impl World {
         result.await.map_err(code)
     }
 
-    /// Runs a change of an inode as root. It can share a transaction with other changes of the inode.
+    /// Runs a change of an inode as root. It can share a transaction with other changes of the
+    /// inode.
     pub(crate) async fn change<M: Merged>(&self, request: M::Request) -> Result<Inode, StatusCode> {
         let (caller, request) = (&self.caller(&Identity::root()), &request);
         let result = self.with_retries(|namespace| async move {
@@ -432,7 +436,8 @@ impl World {
         reply.inode
     }
 
-    /// Changes records of the store directly. A commit may fail, as with FoundationDB, so `change` may run again.
+    /// Changes records of the store directly. A commit may fail, as with FoundationDB, so `change`
+    /// may run again.
     pub(crate) async fn write(&self, change: impl Fn(&mut dyn kv::Transaction) + Sync) {
         let written = kv::transact(&self.env, &*self.kv, self.deadline(), |txn| {
             change(txn);
@@ -514,8 +519,9 @@ impl World {
         .await
     }
 
-    /// Ends a session that may be the last one of a file without names. If the result of a commit can be unknown, the next attempt may find the
-    /// file gone. Clients take that for the end of the session too.
+    /// Ends a session that may be the last one of a file without names. If the result of a commit
+    /// can be unknown, the next attempt may find the file gone. Clients take that for the end of
+    /// the session too.
     pub(crate) async fn close_removed(
         &self,
         inode: InodeId,

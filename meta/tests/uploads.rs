@@ -262,7 +262,8 @@ async fn what_was_uploaded_is_known_until_the_directory_is_gone() {
         .await
         .unwrap();
     assert!(!world.run::<ListUploads>(()).await.unwrap()[0].ends);
-    // A mover has ended what it was told before. The directory was bound again since, so this has no effect.
+    // A mover has ended what it was told before. The directory was bound again since, so this has
+    // no effect.
     let mut ended = note.clone();
     let mut upload = world.run::<ListUploads>(()).await.unwrap().remove(0);
     upload.ends = true;

@@ -29,21 +29,24 @@ pub struct MgmtdConfig {
     pub node_id: u32,
     /// Address for other processes.
     pub listen: String,
-    /// Address of the admin port: the page of the cluster, /metrics, /healthz, /readyz and /workers.
+    /// Address of the admin port: the page of the cluster, /metrics, /healthz, /readyz and
+    /// /workers.
     pub admin_listen: String,
-    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    /// The name under which operators see this server, and to which its admin port answers; empty:
+    /// that of the machine.
     pub name: String,
-    /// The manager group: node id = "host:port" of 3 or 5 members, the same table on each; empty for a single manager. `--bootstrap`
-    /// creates the group from this table. Later the group's log contains the members (`penstock admin manager`), but the addresses
-    /// given here are used.
+    /// The manager group: node id = "host:port" of 3 or 5 members, the same table on each; empty
+    /// for a single manager. `--bootstrap` creates the group from this table. Later the group's log
+    /// contains the members (`penstock admin manager`), but the addresses given here are used.
     pub members: BTreeMap<String, String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
-    /// start` lets it make a key in its data directory.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open
+    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
     pub key: PathBuf,
-    /// Who may connect to a new cluster, in addition to `members`: "PUBLIC KEY" = { name = "ada", role = "admin" }. Later the group's
-    /// log contains the list (`penstock admin access`).
+    /// Who may connect to a new cluster, in addition to `members`: "PUBLIC KEY" = { name = "ada",
+    /// role = "admin" }. Later the group's log contains the list (`penstock admin access`).
     pub access: BTreeMap<String, FirstPrincipal>,
-    /// Whether to create a new cluster. This is not in the file, because it is for one start of one manager.
+    /// Whether to create a new cluster. This is not in the file, because it is for one start of one
+    /// manager.
     #[serde(skip)]
     pub bootstrap: bool,
     /// Directory of the log and the snapshot.
@@ -54,10 +57,11 @@ pub struct MgmtdConfig {
     pub log_format: LogFormat,
     /// Duration of the lease that a node gets with each heartbeat.
     pub lease_ms: u64,
-    /// A node is declared failed when lease and margin have passed since its last heartbeat; the same on all members.
+    /// A node is declared failed when lease and margin have passed since its last heartbeat; the
+    /// same on all members.
     pub margin_ms: u64,
-    /// After all replicas of a chain have failed together, how long the first one that returns waits for the others, in case its disk
-    /// has lost writes.
+    /// After all replicas of a chain have failed together, how long the first one that returns
+    /// waits for the others, in case its disk has lost writes.
     pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,
@@ -108,7 +112,8 @@ impl Default for MgmtdConfig {
             access: BTreeMap::new(),
             bootstrap: false,
             data: PathBuf::from("mgmtd-data"),
-            // openraft logs each attempt to reach a member that is down. The manager itself logs what matters.
+            // openraft logs each attempt to reach a member that is down. The manager itself logs
+            // what matters.
             log: "info,openraft=off".to_owned(),
             log_format: LogFormat::Text,
             lease_ms: 2000,
@@ -123,7 +128,8 @@ impl Default for MgmtdConfig {
 
 impl Default for RaftTimes {
     fn default() -> Self {
-        // After a leader is killed, a new one is elected within 400 + 400 + 225 ms. A split vote adds 625 ms.
+        // After a leader is killed, a new one is elected within 400 + 400 + 225 ms. A split vote
+        // adds 625 ms.
         Self {
             heartbeat_ms: 150,
             election_ms_min: 250,
@@ -138,7 +144,8 @@ impl MgmtdConfig {
     /// Checks the settings. Returns the members with their addresses, or none for a single manager.
     ///
     /// # Errors
-    /// Config when a key in `members` is not a node id, this node is missing there, or a value cannot work.
+    /// Config when a key in `members` is not a node id, this node is missing there, or a value
+    /// cannot work.
     pub(crate) fn checked_members(&self) -> Result<BTreeMap<NodeId, String>, StartError> {
         let wrong = |reason: String| StartError::Config { reason };
         let mut members = BTreeMap::new();
@@ -208,7 +215,8 @@ impl MgmtdConfig {
         longer("client_session_ms", session, &[SESSION_RENEWAL], why)
     }
 
-    /// The first list of those who may connect: `access`, the managers in `members`, and this manager, whose key is `own`.
+    /// The first list of those who may connect: `access`, the managers in `members`, and this
+    /// manager, whose key is `own`.
     ///
     /// # Errors
     /// Config when a key is wrong or missing.
@@ -258,8 +266,8 @@ impl MgmtdConfig {
         Ok(principals)
     }
 
-    /// How long a confirmed leadership is valid. Members keep to a leader for `election_ms_max`. With this bound, two
-    /// members never believe at the same time that they lead.
+    /// How long a confirmed leadership is valid. Members keep to a leader for `election_ms_max`.
+    /// With this bound, two members never believe at the same time that they lead.
     pub(crate) fn leadership_time(&self) -> Duration {
         Duration::from_millis(self.margin_ms.min(self.raft.election_ms_max))
     }

@@ -1,7 +1,7 @@
 //! Answers the requests to a manager, and holds the memory of the leader.
 //!
-//! Every answer except that of `managers` requires that this manager certainly leads now (`leadership`). The leader's
-//! memory belongs to one term: in a new term it starts empty.
+//! Every answer except that of `managers` requires that this manager certainly leads now
+//! (`leadership`). The leader's memory belongs to one term: in a new term it starts empty.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,7 +81,8 @@ const STRING_BYTES_MAX: usize = 512;
 const DISKS_MAX: usize = 256;
 /// The longest description of why a disk failed. No node sends a longer one.
 const FAILURE_BYTES_MAX: usize = 64 << 10;
-/// The most targets that one node reports to have, to resync or to be unable to reach: far more than disks can hold.
+/// The most targets that one node reports to have, to resync or to be unable to reach: far more
+/// than disks can hold.
 const TARGETS_MAX: usize = 64 << 10;
 /// The most nodes: each has an entry in the log and in every map.
 const NODES_MAX: usize = 16 << 10;
@@ -115,7 +116,8 @@ pub(crate) struct Manager {
     removed: AtomicBool,
     /// Signals the leader's loop that there is news.
     news: Notify,
-    /// Replies with maps are made one at a time, so that a thousand of them do not get ahead of all other tasks.
+    /// Replies with maps are made one at a time, so that a thousand of them do not get ahead of all
+    /// other tasks.
     making_reply: tokio::sync::Mutex<()>,
     /// Locked while chains are created.
     creating: tokio::sync::Mutex<()>,
@@ -194,8 +196,8 @@ impl Manager {
         self.cluster().routing.cluster.is_some()
     }
 
-    /// Waits for the first entry of the log, which contains the id of the cluster. Never returns if the entry is there
-    /// already.
+    /// Waits for the first entry of the log, which contains the id of the cluster. Never returns if
+    /// the entry is there already.
     pub(crate) async fn becomes_named(&self) {
         let mut states = self.member.subscribe();
         let named = states.wait_for(|state| state.routing.cluster.is_some());
@@ -204,7 +206,8 @@ impl Manager {
         }
     }
 
-    /// Puts the id of the cluster into the log, and who may connect. Returns whether that has succeeded.
+    /// Puts the id of the cluster into the log, and who may connect. Returns whether that has
+    /// succeeded.
     pub(crate) async fn found_cluster(&self, deadline: Instant) -> bool {
         let Some(id) = self.membership.cluster() else {
             return false;
@@ -247,8 +250,8 @@ impl Manager {
     ) -> Result<T, Status> {
         let mut locked = self.memory.lock();
         let (memory, now) = self.memory_of_term(&mut locked)?;
-        // Read while the memory is locked: a node that was declared failed gets a lease again only after
-        // `LeaseTable::decided`, and then its fence is in this state.
+        // Read while the memory is locked: a node that was declared failed gets a lease again only
+        // after `LeaseTable::decided`, and then its fence is in this state.
         let cluster = self.member.cluster();
         Ok(work(memory, &cluster, now))
     }
@@ -316,7 +319,8 @@ impl Manager {
             let message = "this manager was elected, but a majority has not confirmed that lately";
             return Status::new(StatusCode::NotLeader, message);
         }
-        // A member that was removed while it led still believes that it leads. Its address must not be returned.
+        // A member that was removed while it led still believes that it leads. Its address must not
+        // be returned.
         let others = self.member.leader().filter(|id| *id != self.member.id());
         not_leader(others.and_then(|leader| self.address_of(leader)))
     }
@@ -334,7 +338,8 @@ impl Manager {
             if heartbeat.kind == NodeKind::Mgmtd {
                 self.check_manager(heartbeat.node)?;
             }
-            // In an open cluster it could connect, and would serve without the secrets for capabilities.
+            // In an open cluster it could connect, and would serve without the secrets for
+            // capabilities.
             if let Some(Ok((_, Some(key)))) =
                 heartbeat.addresses.first().map(|it| split_address(it))
             {
@@ -398,7 +403,8 @@ impl Manager {
         let Some(map) = self.newer_map(request, deadline).await? else {
             return Ok(RoutingNews::Nothing);
         };
-        // A caller that has given up asks again. If its old request stayed in the queue, the queue would grow faster than it is served.
+        // A caller that has given up asks again. If its old request stayed in the queue, the queue
+        // would grow faster than it is served.
         let making = self.env.timeout_at(deadline, self.making_reply.lock());
         let _making = making.await.map_err(|_| {
             let message = "the manager is busy sending the map to others";
@@ -426,7 +432,8 @@ impl Manager {
         .await
     }
 
-    /// Waits until `look` finds something in the state. Returns `None` if there is nothing after `wait_ms`.
+    /// Waits until `look` finds something in the state. Returns `None` if there is nothing after
+    /// `wait_ms`.
     async fn watch<T>(
         &self,
         wait_ms: u64,
@@ -536,7 +543,8 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<CreateChainsReply, Status> {
-        // Choosing disks takes seconds in a large cluster. The repetitions of a request must not do that again, beside it.
+        // Choosing disks takes seconds in a large cluster. The repetitions of a request must not do
+        // that again, beside it.
         let _turn = self.creating.lock().await;
         let (cluster, facts) = self.complete_facts()?;
         if let Some((_, Outcome::Created { chains, version })) =

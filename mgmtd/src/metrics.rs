@@ -9,7 +9,8 @@ const CHAIN_CHANGES: &str = "penstock_mgmtd_chain_changes_total";
 const LEADER: &str = "penstock_mgmtd_leader";
 /// The version of the cluster map that this manager has.
 const ROUTING_VERSION: &str = "penstock_mgmtd_routing_version";
-/// Health checks that are raised now, by check and severity. Only the leader has the metrics of the cluster.
+/// Health checks that are raised now, by check and severity. Only the leader has the metrics of the
+/// cluster.
 pub(crate) const CLUSTER_CHECK: &str = "penstock_cluster_check";
 /// Chains, by state: `complete`, `degraded` or `unavailable`.
 pub(crate) const CLUSTER_CHAINS: &str = "penstock_cluster_chains";

@@ -1,9 +1,10 @@
-//! The manager group: one log of commands that a majority of its one, three or five members agrees on.
+//! The manager group: one log of commands that a majority of its one, three or five members agrees
+//! on.
 //!
-//! This is the only module that uses openraft. The rest of the crate sees commands, the state that they lead to, and
-//! the leader. `log_store` stores votes and entries; they are synced before any other member learns of them.
-//! `snapshot_store` stores the state after some entry, so that older entries can be removed. The state itself is in
-//! memory. At the start it is rebuilt from both.
+//! This is the only module that uses openraft. The rest of the crate sees commands, the state that
+//! they lead to, and the leader. `log_store` stores votes and entries; they are synced before any
+//! other member learns of them. `snapshot_store` stores the state after some entry, so that older
+//! entries can be removed. The state itself is in memory. At the start it is rebuilt from both.
 
 use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
@@ -189,8 +190,8 @@ impl RaftMember {
     /// Puts a command into the log. Returns once it is durable on a majority and applied here.
     ///
     /// # Errors
-    /// NotLeader; NoQuorum when `deadline` passed first (the command may still take effect); NotReady when openraft has
-    /// stopped; or the refusal of the command.
+    /// NotLeader; NoQuorum when `deadline` passed first (the command may still take effect);
+    /// NotReady when openraft has stopped; or the refusal of the command.
     pub(crate) async fn propose(
         &self,
         command: Command,
@@ -211,8 +212,9 @@ impl RaftMember {
         }
     }
 
-    /// Asks a majority whether this member leads, and waits until every entry that was committed before is applied
-    /// here. The answer is valid for the time of the question, not for the time of the answer.
+    /// Asks a majority whether this member leads, and waits until every entry that was committed
+    /// before is applied here. The answer is valid for the time of the question, not for the time
+    /// of the answer.
     pub(crate) async fn confirm(&self) -> Option<Term> {
         match self.raft.ensure_linearizable().await {
             // The log id is that of the leader's first entry in its term, or of a later one.

@@ -1,6 +1,7 @@
 //! A running manager. What all roles have in common is in the crate `role`.
 //!
-//! Order of the start: data directory, log and state, listening, background tasks. At the end the log is closed last.
+//! Order of the start: data directory, log and state, listening, background tasks. At the end the
+//! log is closed last.
 
 pub(crate) mod access_list;
 pub(crate) mod audit;
@@ -176,8 +177,8 @@ pub fn serve_on(
     })
 }
 
-/// The list according to the configuration. It is empty if the cluster was open at first. Adds the key of this manager to
-/// its address in `members`.
+/// The list according to the configuration. It is empty if the cluster was open at first. Adds the
+/// key of this manager to its address in `members`.
 fn first_list(
     config: &MgmtdConfig,
     endpoint: &Endpoint,
@@ -198,7 +199,8 @@ fn first_list(
     }
 }
 
-/// Checks that a manager has a key if its cluster is protected, and no configured key if its cluster has no list.
+/// Checks that a manager has a key if its cluster is protected, and no configured key if its
+/// cluster has no list.
 fn check_protection(access: Option<&AccessList>, state: &Cluster) -> Result<(), StartError> {
     let has_key = access.is_some_and(|access| access.protection.own_key().is_some());
     let is_configured = access.is_some_and(|access| !access.first.is_empty());
@@ -239,8 +241,8 @@ impl Parts {
     ) -> Result<Starting, ServeError> {
         check_protection(self.access.as_ref(), &self.member.cluster())?;
         let is_initialized = self.member.is_initialized().await?;
-        // Read before another manager can reach this one: an id that is there now is from an earlier attempt to create
-        // the cluster.
+        // Read before another manager can reach this one: an id that is there now is from an
+        // earlier attempt to create the cluster.
         let cluster = self.membership.cluster();
         if is_initialized && cluster.is_none() {
             let path = self.membership.path().to_owned();
@@ -290,7 +292,8 @@ impl Parts {
         reports.applying(move |config: MgmtdConfig| scheduler.set_job_settings(config.jobs))
     }
 
-    /// The page and the metrics of the whole cluster. Only the leader has them. `/readyz` also requires that this manager has the log (protocol OP33).
+    /// The page and the metrics of the whole cluster. Only the leader has them. `/readyz` also
+    /// requires that this manager has the log (protocol OP33).
     fn pages(&self, state: &Readiness) -> [Page; 3] {
         let (state, member, current_from) = (
             state.clone(),

@@ -72,8 +72,8 @@ fn heartbeat() -> Heartbeat {
             done_chunks: 5,
             ..ResyncReport::default()
         }],
-        // This could make a target of another node count as Offline, if any target but the last serving one could
-        // report it.
+        // This could make a target of another node count as Offline, if any target but the last
+        // serving one could report it.
         cut_off: vec![TargetId(2)],
         cluster: None,
         principals: RoutingVersion(0),

@@ -77,8 +77,8 @@ async fn two_managers_that_return_empty_do_not_replace_the_log_of_the_third() {
     assert!(routing.nodes.contains_key(&NodeId(1)));
 }
 
-/// Without this rule, a manager with an old log could be elected by the one that has lost its log. Entries that both
-/// lack would be lost.
+/// Without this rule, a manager with an old log could be elected by the one that has lost its log.
+/// Entries that both lack would be lost.
 #[tokio::test(start_paused = true)]
 async fn a_manager_that_lost_its_log_has_no_vote_until_it_is_added_again() {
     let (mut group, cluster) = three().await;
@@ -123,8 +123,8 @@ async fn a_manager_that_lost_its_log_has_no_vote_until_it_is_added_again() {
     assert!(routing.nodes.contains_key(&NodeId(3)));
 }
 
-/// Two members would remain, and one of them has no vote. Then no majority would be possible any more, not even to add
-/// a manager.
+/// Two members would remain, and one of them has no vote. Then no majority would be possible any
+/// more, not even to add a manager.
 #[tokio::test(start_paused = true)]
 async fn no_manager_is_removed_while_the_group_needs_it_for_one_that_lost_its_log() {
     let (mut group, _) = three().await;

@@ -35,13 +35,15 @@ async fn remove(group: &Group, index: u32) -> Result<(), Status> {
 
 async fn managers(group: &Group, index: u32) -> ManagersReply {
     let address = address(index);
-    // The first attempts may fail: after a connection broke, there is a pause before the next one is opened.
+    // The first attempts may fail: after a connection broke, there is a pause before the next one
+    // is opened.
     let ask = async || group.caller.ask_at::<GetManagers>(&address, &()).await.ok();
     let what = format!("an answer of manager {index}");
     group.wait(&what, Duration::from_secs(5), ask).await
 }
 
-/// Writes changes of the map that must never be lost: the address of node 1 changes again and again.
+/// Writes changes of the map that must never be lost: the address of node 1 changes again and
+/// again.
 struct Writes {
     number: u64,
 }
@@ -192,7 +194,8 @@ async fn after_the_removal_of_the_leader_another_one_leads() {
     writes.check(&group).await;
     let rest: Vec<u32> = (0..3).filter(|index| *index != leader).collect();
     members_are(&group, &rest).await;
-    // The removed manager still runs. It reports its removal, and does not become a member again by itself.
+    // The removed manager still runs. It reports its removal, and does not become a member again by
+    // itself.
     group.wait_reason(leader, "removed").await;
     members_are(&group, &rest).await;
     group.stop_manager(leader).await;

@@ -146,8 +146,8 @@ async fn client_sessions_are_listed_once_a_full_expiry_has_passed() {
     assert_eq!(listed, [session(1), session(3)]);
 }
 
-/// Metadata servers derive inode ids from these versions. If a version were returned twice, a file would show the data
-/// of another one.
+/// Metadata servers derive inode ids from these versions. If a version were returned twice, a file
+/// would show the data of another one.
 #[tokio::test(start_paused = true)]
 async fn every_taken_version_is_unique() {
     let group = Group::start(3).await;

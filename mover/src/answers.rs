@@ -1,5 +1,5 @@
-//! Reads the answers of buckets, which are XML (Amazon S3 API Reference: ListObjectsV2, ListObjectVersions, CreateMultipartUpload, ListParts,
-//! CompleteMultipartUpload, and Error).
+//! Reads the answers of buckets, which are XML (Amazon S3 API Reference: ListObjectsV2,
+//! ListObjectVersions, CreateMultipartUpload, ListParts, CompleteMultipartUpload, and Error).
 
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
@@ -151,7 +151,8 @@ pub(crate) fn upload_id(text: &str) -> Result<String, String> {
     Ok(begun.upload_id)
 }
 
-/// The entity tag of an object that was completed. The status of such an answer can be 200 although it has failed.
+/// The entity tag of an object that was completed. The status of such an answer can be 200 although
+/// it has failed.
 pub(crate) fn completed(text: &str) -> Result<String, String> {
     let completed: Result<Completed, _> = quick_xml::de::from_str(text);
     let completed =

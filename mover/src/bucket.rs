@@ -1,8 +1,10 @@
-//! Requests to one bucket. Only this file and `keys` know the library `object_store`, which finds keys and signs requests. The requests are
-//! our own, because the library cannot express every key, and repeats requests without counting them.
+//! Requests to one bucket. Only this file and `keys` know the library `object_store`, which finds
+//! keys and signs requests. The requests are our own, because the library cannot express every key,
+//! and repeats requests without counting them.
 //!
-//! Each method sends one request, and counts it for the data set. The callers decide what is repeated. `write` has the requests that create
-//! objects, which are repeated there. `send` signs requests, and says what their failures mean.
+//! Each method sends one request, and counts it for the data set. The callers decide what is
+//! repeated. `write` has the requests that create objects, which are repeated there. `send` signs
+//! requests, and says what their failures mean.
 
 mod http_client;
 mod keys;
@@ -169,7 +171,8 @@ impl Bucket {
         self.config.endpoint.contains("storage.googleapis.com")
     }
 
-    /// Requests a part of an object, and passes its bytes to `take`. Whatever fails, the bytes that were passed on are right.
+    /// Requests a part of an object, and passes its bytes to `take`. Whatever fails, the bytes that
+    /// were passed on are right.
     pub(crate) async fn get(
         &self,
         part: &Part<'_>,
@@ -187,7 +190,8 @@ impl Bucket {
         let mut headers = HeaderMap::new();
         let range = format!("bytes={}-{}", part.range.start, part.range.end - 1);
         headers.insert(RANGE, header(&range)?);
-        // SeaweedFS compares this with the newest version. The entity tag of the answer is checked in any case.
+        // SeaweedFS compares this with the newest version. The entity tag of the answer is checked
+        // in any case.
         if part.version.is_none() {
             headers.insert(IF_MATCH, header(part.etag)?);
         }
@@ -247,7 +251,8 @@ impl Bucket {
         }
     }
 
-    /// A page of the objects whose keys begin with `prefix`, after the page that gave this token. It can be empty although more follow.
+    /// A page of the objects whose keys begin with `prefix`, after the page that gave this token.
+    /// It can be empty although more follow.
     pub(crate) async fn list(
         &self,
         set: InodeId,
@@ -285,7 +290,8 @@ impl Bucket {
         self.counted(set, text)
     }
 
-    /// The id of the version of an object that has this entity tag. `None` if the bucket keeps no versions, or does not show them.
+    /// The id of the version of an object that has this entity tag. `None` if the bucket keeps no
+    /// versions, or does not show them.
     pub(crate) async fn find_version(
         &self,
         set: InodeId,
@@ -363,7 +369,8 @@ fn path_of(key: &str, query: &[(&str, &str)]) -> String {
     path
 }
 
-/// When an object was made, in nanoseconds since 1970, rounded to seconds. 0 if the answer does not say.
+/// When an object was made, in nanoseconds since 1970, rounded to seconds. 0 if the answer does not
+/// say.
 fn modified_ns(response: &Response) -> i64 {
     let time = text_of(response, LAST_MODIFIED)
         .and_then(|time| chrono::DateTime::parse_from_rfc2822(time).ok());

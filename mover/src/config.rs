@@ -18,30 +18,36 @@ pub struct MoverConfig {
     pub node_id: u32,
     /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// Addresses that other processes are told, best first; empty: the one that this server listens on.
+    /// Addresses that other processes are told, best first; empty: the one that this server listens
+    /// on.
     pub advertise: Vec<String>,
     /// Address of the admin port: /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,
-    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    /// The name under which operators see this server, and to which its admin port answers; empty:
+    /// that of the machine.
     pub name: String,
     /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
-    /// start` lets it make a key in its data directory.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open
+    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
     pub key: PathBuf,
-    /// Directory for the key that this mover makes when its open cluster becomes protected; not needed with `key`.
+    /// Directory for the key that this mover makes when its open cluster becomes protected; not
+    /// needed with `key`.
     pub data: PathBuf,
-    /// Memory for chunks that are being fetched and stored, at least 64 MiB; uploads, and chunks that find no room, each use up to a
-    /// quarter as much in addition.
+    /// Memory for chunks that are being fetched and stored, at least 64 MiB; uploads, and chunks
+    /// that find no room, each use up to a quarter as much in addition.
     pub memory_bytes: u64,
     /// A file of an uploaded directory is finished when it was not changed for this many seconds.
     pub upload_after_s: u64,
-    /// The chunks of a directory make room for those of others when none of its files was read for this many seconds.
+    /// The chunks of a directory make room for those of others when none of its files was read for
+    /// this many seconds.
     pub evict_after_s: u64,
-    /// How to reach each bucket, for example { "s3://lake" = { endpoint = "https://minio:9000", region = "us-east-1", keys =
-    /// "/etc/penstock/lake.keys", profile = "default", anonymous = false, requests_max = 128, requests_per_second = 0, bytes_per_second
-    /// = 0, requester_pays = false, kms_key = "", unchecked_deletes = false } }; `directory` names a directory of this machine whose files are the objects, for trying; a bucket that is not listed is
-    /// on Amazon S3, with the keys of the environment or of the machine's role.
+    /// How to reach each bucket, for example { "s3://lake" = { endpoint = "https://minio:9000",
+    /// region = "us-east-1", keys = "/etc/penstock/lake.keys", profile = "default", anonymous =
+    /// false, requests_max = 128, requests_per_second = 0, bytes_per_second = 0, requester_pays =
+    /// false, kms_key = "", unchecked_deletes = false } }; `directory` names a directory of this
+    /// machine whose files are the objects, for trying; a bucket that is not listed is on Amazon
+    /// S3, with the keys of the environment or of the machine's role.
     pub buckets: BTreeMap<String, BucketConfig>,
     /// Log filter, for example "mover=debug,info".
     pub log: String,
@@ -53,13 +59,15 @@ pub struct MoverConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BucketConfig {
-    /// A directory of this machine whose files are the objects, for trying. Then nothing else is needed.
+    /// A directory of this machine whose files are the objects, for trying. Then nothing else is
+    /// needed.
     pub directory: PathBuf,
     /// The URL of the service, without the bucket. Empty: Amazon S3.
     pub endpoint: String,
     /// The region of the bucket.
     pub region: String,
-    /// A file with keys in the format of ~/.aws/credentials. Empty: the keys of the environment or of the machine's role.
+    /// A file with keys in the format of ~/.aws/credentials. Empty: the keys of the environment or
+    /// of the machine's role.
     pub keys: PathBuf,
     /// The section of this file.
     pub profile: String,
@@ -73,7 +81,8 @@ pub struct BucketConfig {
     pub bytes_per_second: u64,
     /// Agree to pay for the requests to a bucket whose owner demands that.
     pub requester_pays: bool,
-    /// The id or ARN of the key with which the bucket encrypts uploads (SSE-KMS). Empty: the default of the bucket.
+    /// The id or ARN of the key with which the bucket encrypts uploads (SSE-KMS). Empty: the
+    /// default of the bucket.
     pub kms_key: String,
     /// Remove the objects of removed files although the service ignores `If-Match` in a DELETE.
     pub unchecked_deletes: bool,

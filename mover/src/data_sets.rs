@@ -1,5 +1,6 @@
-//! The work on whole data sets that their records ask for: the first listing, refreshes at intervals, evictions that an operator wants, and the
-//! removal (protocol DS3, DS12 and DS13). Another mover takes it up when this one dies.
+//! The work on whole data sets that their records ask for: the first listing, refreshes at
+//! intervals, evictions that an operator wants, and the removal (protocol DS3, DS12 and DS13).
+//! Another mover takes it up when this one dies.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -191,7 +192,8 @@ impl DataSets {
         Ok(())
     }
 
-    /// Notes why the work on a data set does not continue, so that operators see it. Returns how long to wait.
+    /// Notes why the work on a data set does not continue, so that operators see it. Returns how
+    /// long to wait.
     async fn failed(&self, set: &DataSet, status: Status) -> Duration {
         let pause = match status.code {
             StatusCode::BucketRefused | StatusCode::InvalidArgument | StatusCode::Conflict => {

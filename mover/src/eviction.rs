@@ -1,7 +1,9 @@
-//! Looks how full the disks are, and makes room (protocol DS10 and DS11). One mover does that for all, and needs no bucket for it.
+//! Looks how full the disks are, and makes room (protocol DS10 and DS11). One mover does that for
+//! all, and needs no bucket for it.
 //!
-//! The chains say which files of data sets they hold, and the metadata servers say when their directories were used. A large cache is looked at
-//! in samples, so the order of the eviction is exact only within each of them.
+//! The chains say which files of data sets they hold, and the metadata servers say when their
+//! directories were used. A large cache is looked at in samples, so the order of the eviction is
+//! exact only within each of them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -30,7 +32,8 @@ use crate::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often it is looked while programs fill the disks, and for how long after the last urgent eviction.
+/// How often it is looked while programs fill the disks, and for how long after the last urgent
+/// eviction.
 const HURRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// The longest pause after a sample in which everything was in use.
 const SAMPLE_PAUSE: Duration = Duration::from_secs(10);
@@ -150,7 +153,8 @@ impl Evictor {
             .iter()
             .flat_map(|(node, disks)| disks.iter().map(|disk| ((*node, disk.disk), *disk)));
         self.space.note_disks(&map, disks.collect(), &resyncs);
-        // First, so that the sums have what this mover has stored, and its new chunks do not count as unused.
+        // First, so that the sums have what this mover has stored, and its new chunks do not count
+        // as unused.
         self.uses.report(&self.duty).await;
         self.space
             .note_sets(self.duty.ask::<ListDataSets>(&()).await?);
@@ -188,7 +192,8 @@ impl Evictor {
         Ok(evicted.contains(&true))
     }
 
-    /// Files on the chains that are short of space. Each sample continues where the last one has ended.
+    /// Files on the chains that are short of space. Each sample continues where the last one has
+    /// ended.
     async fn sample(&mut self, shortage: &Shortage) -> Vec<Cached> {
         let (client, mut files) = (&self.duty.client, Vec::new());
         let (map, chains) = (client.routing.current(), shortage.chains());

@@ -1,8 +1,9 @@
 //! Fetches chunks from buckets and stores them on their chains (protocol DS5 to DS9).
 //!
-//! A chunk is fetched once, however many clients wait for it. They get their bytes from memory as soon as the bucket has sent them, before
-//! the chunk is stored. Only complete chunks are stored, each as one update. If there is no room, a chunk stays in memory for a moment. `load`
-//! asks the bucket, and `prefetch` fetches what programs will probably read next.
+//! A chunk is fetched once, however many clients wait for it. They get their bytes from memory as
+//! soon as the bucket has sent them, before the chunk is stored. Only complete chunks are stored,
+//! each as one update. If there is no room, a chunk stays in memory for a moment. `load` asks the
+//! bucket, and `prefetch` fetches what programs will probably read next.
 
 mod load;
 mod prefetch;
@@ -38,9 +39,11 @@ use crate::{files::SourceFile, memory::Memory, metrics, refresh::Refresher, uses
 const STORE_LIMIT: Duration = Duration::from_secs(30);
 /// How long a mover looks whether a chunk is stored already.
 const LOOK_LIMIT: Duration = Duration::from_secs(1);
-/// So much before a request ends, it is answered, so that the client does not ask another mover for the same.
+/// So much before a request ends, it is answered, so that the client does not ask another mover for
+/// the same.
 const ANSWER_EARLIER: Duration = Duration::from_secs(1);
-/// How long a chunk without room stays in memory. Clients read it in parts, and the ranks of a job at nearly the same time.
+/// How long a chunk without room stays in memory. Clients read it in parts, and the ranks of a job
+/// at nearly the same time.
 const KEPT: Duration = Duration::from_secs(5);
 
 type Fetched = Result<SharedBuf, Status>;
@@ -219,7 +222,8 @@ impl Fetches {
         let _task = self.client.env.spawn("fetch", async move {
             let ended = Ended(&fetches, chunk);
             let run = fetches.run(&file, chunk, reason, &fetched).await;
-            // Before the result is known, so that a client that asks again after a failure starts a new attempt.
+            // Before the result is known, so that a client that asks again after a failure starts a
+            // new attempt.
             drop(ended);
             if fetched.borrow().is_none() {
                 fetched.send_replace(Some(Err(run.clone().err().unwrap_or_else(lost))));
@@ -368,7 +372,8 @@ fn late() -> Status {
     Status::new(StatusCode::BucketUnavailable, message)
 }
 
-/// The task that fetched the chunk has panicked, or has found no room for it before a program asked.
+/// The task that fetched the chunk has panicked, or has found no room for it before a program
+/// asked.
 fn lost() -> Status {
     Status::new(StatusCode::BucketUnavailable, "the fetch was interrupted")
 }

@@ -1,4 +1,5 @@
-//! The files of data sets: which object each stands for, and where its chunks are. This never changes, so it is asked for once.
+//! The files of data sets: which object each stands for, and where its chunks are. This never
+//! changes, so it is asked for once.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Work on several directories at the same time. One whose bucket is slow does not hold up the others.
+//! Work on several directories at the same time. One whose bucket is slow does not hold up the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

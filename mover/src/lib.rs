@@ -1,9 +1,11 @@
-//! The mover: it fetches the files of data sets from buckets (protocol DS1 to DS27), and is the only process that knows buckets and has
-//! their keys. For the rest of the cluster it is an ordinary client.
+//! The mover: it fetches the files of data sets from buckets (protocol DS1 to DS27), and is the
+//! only process that knows buckets and has their keys. For the rest of the cluster it is an
+//! ordinary client.
 //!
-//! Any number of movers may run. They have no data of their own. For each chunk the cluster's map names one that fetches it, and for each
-//! data set one that lists the bucket (`RoutingInfo::movers_for`). While processes have different maps, two movers may do the same work.
-//! That costs requests, and does no harm.
+//! Any number of movers may run. They have no data of their own. For each chunk the cluster's map
+//! names one that fetches it, and for each data set one that lists the bucket
+//! (`RoutingInfo::movers_for`). While processes have different maps, two movers may do the same
+//! work. That costs requests, and does no harm.
 
 mod answers;
 mod bucket;

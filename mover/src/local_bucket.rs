@@ -1,7 +1,9 @@
-//! A bucket on this machine, for trying data sets and for tests. Its objects are the files of a directory, or are kept in memory.
+//! A bucket on this machine, for trying data sets and for tests. Its objects are the files of a
+//! directory, or are kept in memory.
 //!
-//! It answers the requests that a mover sends (`bucket`): lists of keys, parts of objects with `If-Match`, and uploads (`writing`). It does not
-//! check signatures, so it listens only for programs of this machine.
+//! It answers the requests that a mover sends (`bucket`): lists of keys, parts of objects with
+//! `If-Match`, and uploads (`writing`). It does not check signatures, so it listens only for
+//! programs of this machine.
 
 mod writing;
 
@@ -104,7 +106,8 @@ pub struct LocalBucket {
     uploads: Mutex<BTreeMap<String, Parts>>,
     /// How many uploads have begun.
     begun: AtomicU64,
-    /// The version of the file from which an object was uploaded, with the entity tag of the object.
+    /// The version of the file from which an object was uploaded, with the entity tag of the
+    /// object.
     versions: Mutex<BTreeMap<String, (String, HeaderValue)>>,
     judge: Box<Judge>,
 }
@@ -148,7 +151,8 @@ impl LocalBucket {
         })
     }
 
-    /// Adds or replaces an object in memory. `version` distinguishes its entity tag from those before.
+    /// Adds or replaces an object in memory. `version` distinguishes its entity tag from those
+    /// before.
     pub fn put(&self, key: &str, content: impl Into<Bytes>, version: u64) {
         let content = content.into();
         let object = Object {

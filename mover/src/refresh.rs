@@ -1,7 +1,7 @@
 //! Lists a part of a bucket, and makes the files of a data set as they should be (protocol DS13).
 //!
-//! The keys may come in any order. So the mover remembers a hash of each, and afterwards looks which files have none. Nothing else is kept, and a
-//! listing that was interrupted begins again.
+//! The keys may come in any order. So the mover remembers a hash of each, and afterwards looks
+//! which files have none. Nothing else is kept, and a listing that was interrupted begins again.
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +33,8 @@ use crate::{
 const COMPARED_MAX: usize = 250;
 /// Files in one page of the metadata server.
 pub(crate) const PAGE: u32 = 1000;
-/// If more than this part of the objects has vanished, no file is removed: the bucket may be damaged or the wrong one.
+/// If more than this part of the objects has vanished, no file is removed: the bucket may be
+/// damaged or the wrong one.
 const VANISHED_PART: u64 = 10;
 /// For how long a request of a listing is repeated.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -110,7 +111,8 @@ impl Pages<'_> {
     }
 }
 
-/// Whether a mover has made this object to try the bucket. Its name ends with the ids of a cluster and of a directory.
+/// Whether a mover has made this object to try the bucket. Its name ends with the ids of a cluster
+/// and of a directory.
 fn is_probe(object: &ListedObject) -> bool {
     let ids = object
         .key
@@ -159,7 +161,8 @@ impl Refresher {
     /// Refreshes a part of a data set (`is_below`), and returns what was found.
     ///
     /// # Errors
-    /// Those of the bucket; `Conflict` if too many objects have vanished; `Stale` if the data set is being removed.
+    /// Those of the bucket; `Conflict` if too many objects have vanished; `Stale` if the data set
+    /// is being removed.
     pub(crate) async fn refresh(
         &self,
         set: &DataSet,
@@ -251,7 +254,8 @@ impl Refresher {
         Ok(())
     }
 
-    /// What is known of the objects of a data set with `--upload` that a listing has not found. Adds those to `listed` that exist all the same.
+    /// What is known of the objects of a data set with `--upload` that a listing has not found.
+    /// Adds those to `listed` that exist all the same.
     async fn unlisted(
         &self,
         set: &DataSet,
@@ -260,7 +264,8 @@ impl Refresher {
         listed_ns: u64,
     ) -> Result<BTreeMap<String, UploadedFile>, Status> {
         let is_listed = |key: &str| listed.binary_search(&hash_of(key)).is_ok();
-        // These include the objects from here, which have no other record until a refresh has seen them.
+        // These include the objects from here, which have no other record until a refresh has seen
+        // them.
         let mut known = self.duty.uploaded(set.directory, part).await?;
         known.retain(|key, file| {
             file.noted_ns < listed_ns && !file.is_under_way() && !is_listed(key)
@@ -304,7 +309,8 @@ impl Refresher {
         Ok(())
     }
 
-    /// Counts the files whose keys were not listed. With the time of the listing, it also removes them.
+    /// Counts the files whose keys were not listed. With the time of the listing, it also removes
+    /// them.
     async fn sweep(
         &self,
         data_set: InodeId,

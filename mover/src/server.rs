@@ -39,7 +39,8 @@ use crate::{
     uses::Uses,
 };
 
-/// How long background tasks have to end. Then they are aborted: everything that they do can be repeated.
+/// How long background tasks have to end. Then they are aborted: everything that they do can be
+/// repeated.
 const TASK_LIMIT: Duration = Duration::from_secs(2);
 /// How long one attempt to reach the managers takes. The mover waits for them forever.
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);

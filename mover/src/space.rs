@@ -1,4 +1,5 @@
-//! Where there is room for chunks of data sets, and where room has to be made (protocol DS10 and DS11). This module does no I/O; `eviction` does.
+//! Where there is room for chunks of data sets, and where room has to be made
+//! (protocol DS10 and DS11). This module does no I/O; `eviction` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -214,8 +215,9 @@ impl Shortage {
         chains.map(|(chain, _)| *chain).collect()
     }
 
-    /// The files that go. A directory that was used after `unused_s` stays unless it is urgent: an epoch reads everything once, so eviction by last
-    /// use alone would leave no hit for the next one.
+    /// The files that go. A directory that was used after `unused_s` stays unless it is urgent: an
+    /// epoch reads everything once, so eviction by last use alone would leave no hit for the next
+    /// one.
     pub(crate) fn choose(mut self, mut files: Vec<Cached>, unused_s: u64) -> Vec<Cached> {
         let of_set = |sets: &BTreeMap<_, _>, file: &Cached| {
             file.set

@@ -1,6 +1,8 @@
-//! What clients ask for besides bytes: refreshes, names that are missing, and copies (protocol DS13, DS21 and DS24).
+//! What clients ask for besides bytes: refreshes, names that are missing, and copies
+//! (protocol DS13, DS21 and DS24).
 //!
-//! A task runs on whether or not a client waits. Equal requests share it, and get its result for a while after its end.
+//! A task runs on whether or not a client waits. Equal requests share it, and get its result for a
+//! while after its end.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +47,8 @@ const TASKS_MAX: usize = 10_000;
 const REFRESHES: usize = 8;
 /// One name of a data set is looked for in this time, and so many at once after a pause.
 const LOOK_UPS: (Duration, u32) = (Duration::from_millis(100), 50);
-/// How long the bucket may take to say whether it has a name. After a failure, no name is looked for during `KEPT`.
+/// How long the bucket may take to say whether it has a name. After a failure, no name is looked
+/// for during `KEPT`.
 const LOOK_UP_LIMIT: Duration = Duration::from_secs(4);
 /// Chunks of a file that are copied at the same time.
 const COPIES: usize = 16;
@@ -194,7 +197,8 @@ impl Tasks {
         Ok(receiver)
     }
 
-    /// The name may be that of an object, or of a directory with objects. A directory is listed as a whole.
+    /// The name may be that of an object, or of a directory with objects. A directory is listed as
+    /// a whole.
     async fn look_up(&self, subject: &Subject, name: &str) -> Result<Listing, Status> {
         let (set, env) = (&subject.set, &self.lists.duty.client.env);
         let keys = [
@@ -323,7 +327,8 @@ impl Tasks {
                     .await;
                 match read {
                     Ok(_) => break,
-                    // On a slow line, the time of a read can pass while the chunks before it arrive.
+                    // On a slow line, the time of a read can pass while the chunks before it
+                    // arrive.
                     Err(_) if fetched.load(Ordering::Relaxed) > before => {}
                     Err(status) => return Err(status),
                 }

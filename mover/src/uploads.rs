@@ -1,10 +1,12 @@
 //! Uploads the finished files of directories (protocol DS14 to DS16).
 //!
-//! A file is finished when no program has it open for writing and it was not changed for a while. Its object appears only when all older files
-//! below its directory are there.
+//! A file is finished when no program has it open for writing and it was not changed for a while.
+//! Its object appears only when all older files below its directory are there.
 //!
-//! A mover looks at all files again and again, and compares them with what it has noted in the metadata store. Whatever interrupts it, the next
-//! look continues. `plan` decides the order, `round` follows it, `send` uploads one file, and `removals` removes the objects of removed files.
+//! A mover looks at all files again and again, and compares them with what it has noted in the
+//! metadata store. Whatever interrupts it, the next look continues. `plan` decides the order,
+//! `round` follows it, `send` uploads one file, and `removals` removes the objects of removed
+//! files.
 
 mod plan;
 mod removals;
@@ -166,7 +168,8 @@ impl Worker for UploadWorker {
 }
 
 impl Uploads {
-    /// Notes the state of an upload and what was uploaded. Fails if the directory belongs to another bucket now.
+    /// Notes the state of an upload and what was uploaded. Fails if the directory belongs to
+    /// another bucket now.
     async fn note(
         &self,
         upload: &Upload,
@@ -184,7 +187,8 @@ impl Uploads {
     /// Uploads what is finished, for a while. Returns the new state for people.
     async fn look(&self, upload: &Upload, state: &mut State) -> Result<Upload, Status> {
         self.release(&mut state.sessions).await;
-        // Refreshes change what is known of a data set. It is read before the files, so no file replaces an object that came later.
+        // Refreshes change what is known of a data set. It is read before the files, so no file
+        // replaces an object that came later.
         let mut known = match state.known.take().filter(|_| !upload.is_data_set) {
             Some(known) => known,
             None => self.duty.uploaded(upload.directory, "").await?,
@@ -257,7 +261,8 @@ impl Uploads {
             pending.push(Pending {
                 key,
                 length: inode.length(),
-                // Not the time of the last change of attributes: `chmod -R` changes it in the order of the names.
+                // Not the time of the last change of attributes: `chmod -R` changes it in the order
+                // of the names.
                 time: (inode.times.mtime_ns, inode.times.ctime_ns),
                 is_ready: now_s.saturating_sub(changed_s(inode)) >= self.after_s && !is_paused,
             });
@@ -298,7 +303,8 @@ impl Uploads {
             state.blocked.remove(key);
             known.insert(key.to_owned(), file);
         }
-        // Otherwise the parts of a long file may be in the bucket, and only the metadata server knows.
+        // Otherwise the parts of a long file may be in the bucket, and only the metadata server
+        // knows.
         state.known = (!report.is_unfinished).then_some(known);
         for (key, why) in report.blocked {
             let pause = state
@@ -322,14 +328,16 @@ impl Uploads {
         Ok(())
     }
 
-    /// Forgets the objects of files that do not exist any more, and removes the parts of unfinished ones.
+    /// Forgets the objects of files that do not exist any more, and removes the parts of unfinished
+    /// ones.
     async fn forget_removed(
         &self,
         target: &Target<'_>,
         known: &mut Known,
         files: &BTreeMap<String, Inode>,
     ) -> Result<(), Status> {
-        // In a data set, the record says which object may be replaced or removed, and that a refresh must not bring it back.
+        // In a data set, the record says which object may be replaced or removed, and that a
+        // refresh must not bring it back.
         let stays = |key: &str| target.upload.is_data_set || shards::may_be_replaced(key, files);
         let removed = known.iter().filter(|(key, file)| {
             !files.contains_key(*key) && (file.partial.is_some() || !stays(key))
@@ -400,7 +408,8 @@ fn add_problem(upload: &mut Upload, key: &str, reason: &str) {
     }
 }
 
-/// When a file was changed last, in seconds since 1970. Programs can set the modification time to anything.
+/// When a file was changed last, in seconds since 1970. Programs can set the modification time to
+/// anything.
 fn changed_s(inode: &Inode) -> u64 {
     let written = FileVersion::of(inode).map_or(0, |version| version.written_by.last_s());
     (inode.times.ctime_ns / 1_000_000_000).max(written.into())

@@ -1,5 +1,5 @@
-//! Counts what each data set costs, which of its directories are in use, and whether its fetches fail (protocol DS11 and DS19). The metadata
-//! servers keep all this.
+//! Counts what each data set costs, which of its directories are in use, and whether its fetches
+//! fail (protocol DS11 and DS19). The metadata servers keep all this.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -92,8 +92,8 @@ impl Drop for Server {
     }
 }
 
-/// moto is a substitute for Amazon S3 that checks preconditions, and not a part of this project. `PENSTOCK_S3=URL` uses
-/// another server, in which the bucket `lake` does not exist yet.
+/// moto is a substitute for Amazon S3 that checks preconditions, and not a part of this project.
+/// `PENSTOCK_S3=URL` uses another server, in which the bucket `lake` does not exist yet.
 #[test]
 fn a_foreign_server_is_used_with_keys_from_a_file() {
     let Some(python) = std::env::var_os("PENSTOCK_MOTO") else {
@@ -135,7 +135,8 @@ fn a_foreign_server_is_used_with_keys_from_a_file() {
 }
 
 fn read_and_upload(world: &World) {
-    // The script has written these objects: two parts of 5 MiB and 1 MiB, an odd key, an empty one, and 1100 small ones.
+    // The script has written these objects: two parts of 5 MiB and 1 MiB, an odd key, an empty one,
+    // and 1100 small ones.
     let long = fs::read(world.path("multipart")).unwrap();
     assert!(long.len() == 6 << 20 && long.ends_with(b"end"));
     assert_eq!(fs::read(world.path("a b+c%/\u{fc}&<.txt")).unwrap(), b"odd");

@@ -1,4 +1,5 @@
-//! Data sets on a real cluster, with a bucket in the process of the test. The bucket counts the requests, not we.
+//! Data sets on a real cluster, with a bucket in the process of the test. The bucket counts the
+//! requests, not we.
 
 #![allow(clippy::unwrap_used, reason = "a test may")]
 

@@ -1,4 +1,5 @@
-//! Two clusters and one bucket: a directory that is read from a prefix and written to it (protocol DS22 to DS27).
+//! Two clusters and one bucket: a directory that is read from a prefix and written to it
+//! (protocol DS22 to DS27).
 
 use std::{
     ffi::OsStr,
@@ -27,7 +28,8 @@ fn regions(options: &[&str]) -> [World; 2] {
     [first, second]
 }
 
-/// Runs `moving_job.py` in the first cluster, in the second, and in the first again. It is killed each time, some steps after a checkpoint.
+/// Runs `moving_job.py` in the first cluster, in the second, and in the first again. It is killed
+/// each time, some steps after a checkpoint.
 pub(crate) fn move_a_job(python: &OsStr, library: &str) {
     let worlds = regions(&[]);
     for sample in 0..64 {
@@ -196,7 +198,8 @@ fn the_shards_of_another_cluster_stay() {
     assert_eq!(first.text("run/c/__0_b.distcp").as_deref(), Some("b"));
 }
 
-/// Protocol DS26 and DS27. A journal that stayed in the bucket or in a cluster would be applied to a newer database.
+/// Protocol DS26 and DS27. A journal that stayed in the bucket or in a cluster would be applied to
+/// a newer database.
 #[test]
 fn a_database_moves_between_clusters_without_its_old_journal() {
     let [first, second] = regions(&[]);

@@ -102,7 +102,8 @@ fn a_data_set_of_twice_the_space_is_read_beside_programs_that_write() {
             for object in 0..OBJECTS {
                 let read = fs::read(world.path(&object.to_string())).unwrap();
                 assert!(read == content(object, read.len()) && read.len() as u64 == LENGTH);
-                // The nodes report how full they are once in a while, and real disks are not full after two seconds.
+                // The nodes report how full they are once in a while, and real disks are not full
+                // after two seconds.
                 wait::pause(Duration::from_millis(30));
             }
             let fetched = (world.counts.now()[3] - before) * 100 / (OBJECTS * LENGTH);
@@ -176,8 +177,8 @@ fn a_full_cache_is_healthy_and_makes_room_without_the_bucket() {
     assert_eq!(error.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
 }
 
-/// The lake has three times the space of the cluster. One job reads a part again and again, another one reads all of it in a loop, and a third
-/// one writes checkpoints. Meanwhile a node is drained.
+/// The lake has three times the space of the cluster. One job reads a part again and again, another
+/// one reads all of it in a loop, and a third one writes checkpoints. Meanwhile a node is drained.
 #[test]
 fn the_part_of_a_lake_that_is_in_use_stays_cached() {
     const LENGTH: usize = 2 << 20;

@@ -177,7 +177,8 @@ impl World {
         });
     }
 
-    /// Waits until the bucket has had no request for content during a second, and returns their number.
+    /// Waits until the bucket has had no request for content during a second, and returns their
+    /// number.
     pub(crate) fn settled_gets(&self) -> u64 {
         wait::until("the end of the fetches", LIMIT, || {
             let before = self.counts.now()[0];

@@ -1,4 +1,5 @@
-//! Buckets that fail, movers that die, storage nodes that die: every file equals its object (protocol DS6, DS7, DS9 and DS18).
+//! Buckets that fail, movers that die, storage nodes that die: every file equals its object
+//! (protocol DS6, DS7, DS9 and DS18).
 
 use std::{fs, thread, time::Duration};
 
@@ -187,7 +188,8 @@ fn a_read_fails_after_one_minute_of_an_outage_and_names_are_still_missing() {
     world.until_status("data set /data: s3://lake: 502");
 }
 
-/// The bucket is in another region than the configuration says, demands payment and encryption, and refuses every third request.
+/// The bucket is in another region than the configuration says, demands payment and encryption, and
+/// refuses every third request.
 #[test]
 fn a_demanding_bucket_is_listed_read_and_written() {
     let world = World::without_mover(&["--storage", "1", "--replicas", "1"]);

@@ -1,4 +1,5 @@
-//! Finished files appear in a bucket: complete, in order, and never in the place of foreign objects (protocol DS14 to DS16).
+//! Finished files appear in a bucket: complete, in order, and never in the place of foreign objects
+//! (protocol DS14 to DS16).
 
 use std::{
     fs,
@@ -338,7 +339,8 @@ fn a_save_is_uploaded_when_it_is_published_and_replaces_the_old_shards() {
     }
 }
 
-/// The mover has read `latest` at the beginning of its round, and another one uploads a newer version before it continues.
+/// The mover has read `latest` at the beginning of its round, and another one uploads a newer
+/// version before it continues.
 #[test]
 fn a_mover_that_was_suspended_does_not_replace_a_newer_object() {
     let world = World::new(&["--storage", "1", "--replicas", "1"]);

@@ -1,5 +1,5 @@
-//! One lock for each chunk, so that updates of a chunk run one after the other (protocol W3). A lock exists only
-//! while it is held or waited for.
+//! One lock for each chunk, so that updates of a chunk run one after the other (protocol W3). A
+//! lock exists only while it is held or waited for.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,7 +21,8 @@ pub(crate) struct ChunkLock {
     _user: User,
 }
 
-/// A task that holds the lock or waits for it. The last one removes the lock, also when it gives up waiting.
+/// A task that holds the lock or waits for it. The last one removes the lock, also when it gives up
+/// waiting.
 #[derive(Debug)]
 struct User {
     id: ChunkId,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::pace::ResyncLimits;
 
-/// Settings of a storage node. Every key has a default, but `node_id` and `mgmtd` usually have to be set.
+/// Settings of a storage node. Every key has a default, but `node_id` and `mgmtd` usually have to
+/// be set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct StorageConfig {
@@ -17,16 +18,18 @@ pub struct StorageConfig {
     pub node_id: u32,
     /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// Addresses that other processes are told, best first; empty: the one that this node listens on.
+    /// Addresses that other processes are told, best first; empty: the one that this node listens
+    /// on.
     pub advertise: Vec<String>,
     /// Address of the admin port: /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,
-    /// The name under which operators see this server, and to which its admin port answers; empty: that of the machine.
+    /// The name under which operators see this server, and to which its admin port answers; empty:
+    /// that of the machine.
     pub name: String,
     /// Addresses of the managers.
     pub mgmtd: Vec<String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open cluster, until `penstock admin access
-    /// start` lets it make a key in its data directory.
+    /// File with the secret key of this process. If it is empty, the process belongs to an open
+    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
     pub key: PathBuf,
     /// The node's directory.
     pub data: PathBuf,
@@ -42,7 +45,8 @@ pub struct StorageConfig {
     pub device: DeviceKind,
     /// Each chunk is read and verified within this many days, and repaired if needed; 0: never.
     pub scrub_days: u32,
-    /// Chunks that each disk sends at a time to resync other targets, 1 to 256; one while clients use the disk.
+    /// Chunks that each disk sends at a time to resync other targets, 1 to 256; one while clients
+    /// use the disk.
     pub resync_parallel: u32,
     /// Percent of the time that a disk works on resyncs while clients use it, 1 to 100.
     pub resync_percent: u32,
@@ -50,7 +54,8 @@ pub struct StorageConfig {
     pub resync_bytes_per_second: u64,
     /// Unused buffers kept for the next request.
     pub buffer_bytes: u64,
-    /// Microseconds for which a thread looks for work after a read before it sleeps; -1: 50 on hosts with 16 or more processors, else 0.
+    /// Microseconds for which a thread looks for work after a read before it sleeps; -1: 50 on
+    /// hosts with 16 or more processors, else 0.
     pub poll_us: i32,
     /// Threads for the small reads of rings, up to 64; 0: one for each processor.
     pub read_threads: u32,

@@ -1,7 +1,7 @@
 //! A disk of this node: its engine, or why it has none.
 //!
-//! `admission` decides which directories are disks of the node, by the marks that `mark` reads and writes; `open` does
-//! it.
+//! `admission` decides which directories are disks of the node, by the marks that `mark` reads and
+//! writes; `open` does it.
 
 pub(crate) mod admission;
 pub(crate) mod mark;
@@ -84,7 +84,8 @@ pub(crate) struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Whether the disk has space for all running updates, so that this one may be forwarded before it is written here.
+    /// Whether the disk has space for all running updates, so that this one may be forwarded before
+    /// it is written here.
     pub(crate) fn has_room(&self) -> bool {
         /// For updates that begin later, and for resyncs.
         const RESERVE_BYTES: u64 = 1 << 30;
@@ -102,8 +103,8 @@ impl Drop for Claim<'_> {
     }
 }
 
-/// The longest failure reason that the manager accepts. It would refuse a heartbeat with a longer one, and so all
-/// disks of the node would leave.
+/// The longest failure reason that the manager accepts. It would refuse a heartbeat with a longer
+/// one, and so all disks of the node would leave.
 const FAILURE_CHARS_MAX: usize = 4096;
 
 impl Disk {
@@ -152,7 +153,8 @@ impl Disk {
         }
     }
 
-    /// The same disk without its engine, if that has failed and is closed. The files stay open until the engine is dropped.
+    /// The same disk without its engine, if that has failed and is closed. The files stay open
+    /// until the engine is dropped.
     pub(crate) fn released(&self) -> Option<Self> {
         self.closed.get()?;
         let opened = OpenedDisk {
@@ -164,7 +166,8 @@ impl Disk {
         Some(Self::new(opened, self.pace.limits()))
     }
 
-    /// The engine. When the disk has failed since it was opened, the engine itself returns the failure.
+    /// The engine. When the disk has failed since it was opened, the engine itself returns the
+    /// failure.
     pub(crate) fn engine(&self) -> Result<&Engine, Status> {
         self.engine.as_ref().map_err(|reason| {
             let message = format!("disk {}: {reason}", self.index);
@@ -181,7 +184,8 @@ impl Disk {
         Some(reason.chars().take(FAILURE_CHARS_MAX).collect())
     }
 
-    /// Whether the disk has refused data for lack of space, and still has none for it. To be called for each report.
+    /// Whether the disk has refused data for lack of space, and still has none for it. To be called
+    /// for each report.
     pub(crate) fn is_refusing(&self) -> bool {
         /// So many reports are the time that movers get to make room.
         const EVICTING_REPORTS: u64 = 5;

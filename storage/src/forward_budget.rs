@@ -1,10 +1,11 @@
 //! Admission control for updates that wait for a replica behind this one.
 //!
-//! An update holds memory and a permit of a connection here until the next replica has answered. Chains run in all
-//! directions, so nodes that are full of waiting updates could wait for each other in a circle. To prevent that,
-//! updates are divided into classes by the number of replicas behind this one. Each class has a budget of its own, and
-//! all budgets together are smaller than what the network layer accepts. An update whose class has no budget left is
-//! refused at once and is retried. A tail waits for no other replica, so its updates always end. Then so do those of
+//! An update holds memory and a permit of a connection here until the next replica has answered.
+//! Chains run in all directions, so nodes that are full of waiting updates could wait for each
+//! other in a circle. To prevent that, updates are divided into classes by the number of replicas
+//! behind this one. Each class has a budget of its own, and all budgets together are smaller than
+//! what the network layer accepts. An update whose class has no budget left is refused at once and
+//! is retried. A tail waits for no other replica, so its updates always end. Then so do those of
 //! the class before it, and so on up to the heads.
 
 use common::sync::Mutex;

@@ -1,4 +1,5 @@
-//! Sends changes to successors. Small ones that go to one node at the same time share a request, and each has a result of its own (protocol BA7).
+//! Sends changes to successors. Small ones that go to one node at the same time share a request,
+//! and each has a result of its own (protocol BA7).
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! The node's lease (protocol M4): its permission to answer. It depends on the monotonic clock only.
+//! The node's lease (protocol M4): its permission to answer. It depends on the monotonic clock
+//! only.
 //!
-//! The node counts the lease from when it *sent* the heartbeat, the manager from when the heartbeat arrived. That is
-//! later, so the node always stops first.
+//! The node counts the lease from when it *sent* the heartbeat, the manager from when the heartbeat
+//! arrived. That is later, so the node always stops first.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use common::{
 };
 use tokio::sync::Notify;
 
-/// The longest lease that a node accepts. With an unlimited one, a node that is cut off would answer forever.
+/// The longest lease that a node accepts. With an unlimited one, a node that is cut off would
+/// answer forever.
 const LENGTH_MAX: Duration = Duration::from_secs(60);
 
 /// Until when this node may answer.
@@ -22,8 +24,8 @@ pub(crate) struct NodeLease {
 }
 
 impl NodeLease {
-    /// Records the answer to a heartbeat that was sent at `sent`. It never shortens the lease, because answers may
-    /// arrive out of order.
+    /// Records the answer to a heartbeat that was sent at `sent`. It never shortens the lease,
+    /// because answers may arrive out of order.
     pub(crate) fn renew(&self, sent: Instant, length: Duration) {
         let mut until = self.until.lock();
         let renewed = sent + length.min(LENGTH_MAX);
@@ -32,7 +34,8 @@ impl NodeLease {
         self.renewed.notify_waiters();
     }
 
-    /// Waits until the node may answer. Work that can wait does so, because it may be what keeps the managers from answering (protocol S8).
+    /// Waits until the node may answer. Work that can wait does so, because it may be what keeps
+    /// the managers from answering (protocol S8).
     pub(crate) async fn wait(&self, env: &Env) {
         loop {
             let renewed = self.renewed.notified();

@@ -1,5 +1,5 @@
-//! A storage node. It has targets on its disks. Each target is the membership of one disk in one chain (protocol
-//! sections 6 to 8).
+//! A storage node. It has targets on its disks. Each target is the membership of one disk in one
+//! chain (protocol sections 6 to 8).
 //!
 //! Layers, from top to bottom:
 //!
@@ -13,8 +13,8 @@
 //! | `node`, `target`, `disk`, `lease`, `forward_budget`, `pace` | the state that all share |
 //! | `replica` | the decisions, without I/O |
 //!
-//! Invariant: a driver changes a chunk only while it holds the chunk lock (`chunk_locks`), and answers only while the
-//! node's lease is valid and the peer knows the same version of the chain.
+//! Invariant: a driver changes a chunk only while it holds the chunk lock (`chunk_locks`), and
+//! answers only while the node's lease is valid and the peer knows the same version of the chain.
 
 mod background;
 pub mod config;

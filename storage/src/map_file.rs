@@ -1,7 +1,9 @@
-//! The file `MAP` in the data directory of a node: the newest map and list of keys (protocol RM1, `docs/internals/format/disk.md`).
+//! The file `MAP` in the data directory of a node: the newest map and list of keys (protocol RM1,
+//! `docs/internals/format/disk.md`).
 //!
-//! Invariant: a target uses a map only when that one or a newer one is durable in the file, or while the node reports that it cannot
-//! write the file. It continues then, because a full or broken root disk must not stop the chains on the other disks.
+//! Invariant: a target uses a map only when that one or a newer one is durable in the file, or
+//! while the node reports that it cannot write the file. It continues then, because a full or
+//! broken root disk must not stop the chains on the other disks.
 
 use std::{
     io,
@@ -30,7 +32,8 @@ pub(crate) struct Owner {
     pub(crate) dir: PathBuf,
 }
 
-/// Reads the file in a data directory. A damaged one counts as missing, because the other nodes have the map too. Blocks.
+/// Reads the file in a data directory. A damaged one counts as missing, because the other nodes
+/// have the map too. Blocks.
 pub(crate) fn load(dir: &Path) -> StoredMap {
     let path = dir.join(StoredMap::FILE);
     StoredMap::read(&path).unwrap_or_else(|error| {
@@ -86,7 +89,8 @@ impl MapFile {
     }
 }
 
-/// Makes the targets wait for the file from now on. The returned task writes each new map and list into it, until shutdown.
+/// Makes the targets wait for the file from now on. The returned task writes each new map and list
+/// into it, until shutdown.
 pub(crate) fn keep(
     env: Env,
     file: MapFile,

@@ -50,7 +50,8 @@ const RESYNC_LEFT_BYTES: &str = "penstock_storage_resync_left_bytes";
 /// Chunks that the resyncs of this node have skipped.
 const RESYNC_PASSED_OVER_CHUNKS: &str = "penstock_storage_resync_passed_over_chunks";
 
-// Looked up once. Looking up every counter for each read took 3 % of a storage node's processor time.
+// Looked up once. Looking up every counter for each read took 3 % of a storage node's processor
+// time.
 static READS_OK: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!(READS, "result" => label(None)));
 static BYTES_READ: LazyLock<Counter> = LazyLock::new(|| metrics::counter!(READ_BYTES));

@@ -51,7 +51,8 @@ const REPAIRS_MAX: usize = 1024;
 /// The most chunks whose failed repair is remembered. They are only for operators.
 const UNREPAIRED_MAX: usize = 16;
 
-/// The most lines about routine steps of targets in each `ROUTINE_PERIOD`. A node that returns has hundreds of targets.
+/// The most lines about routine steps of targets in each `ROUTINE_PERIOD`. A node that returns has
+/// hundreds of targets.
 const ROUTINE_LINES_MAX: u32 = 40;
 pub(crate) const ROUTINE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -95,7 +96,8 @@ pub(crate) struct Node {
     /// The version of the managers' map according to the last reply to a heartbeat.
     pub(crate) announced: watch::Sender<RoutingVersion>,
     routine_lines: LineLimit,
-    /// The removed targets that the last reply to a heartbeat has named, and the version of the manager's map.
+    /// The removed targets that the last reply to a heartbeat has named, and the version of the
+    /// manager's map.
     pub(crate) unwanted: watch::Sender<(RoutingVersion, Vec<(TargetId, DiskIndex)>)>,
     /// Locked while one of them is being deleted.
     pub(crate) deleting: tokio::sync::Mutex<()>,
@@ -266,8 +268,8 @@ impl Node {
         check(&standing).map_err(|refusal| refusal.status(view.routing))
     }
 
-    /// The target's view. When the peer knows a newer chain, waits a short time until the view has reached version
-    /// `wanted`.
+    /// The target's view. When the peer knows a newer chain, waits a short time until the view has
+    /// reached version `wanted`.
     pub(crate) async fn catch_up(
         &self,
         target: &Target,
@@ -356,9 +358,9 @@ impl Node {
         }
     }
 
-    /// Takes a target out because the manager asks for it: an operator rotates its chain, or its predecessor cannot
-    /// reach it. A resync brings it back as the last target of the chain. The request counts only for this version of
-    /// the chain, and only while another target serves.
+    /// Takes a target out because the manager asks for it: an operator rotates its chain, or its
+    /// predecessor cannot reach it. A resync brings it back as the last target of the chain. The
+    /// request counts only for this version of the chain, and only while another target serves.
     pub(crate) fn step_down(&self, step: StepDown) {
         let Some(target) = self.target(step.target) else {
             return;

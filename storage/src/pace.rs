@@ -7,10 +7,10 @@
 //!   always             at most `bytes_per_second`, if that is set
 //! ```
 //!
-//! *Clients are active* while one of their requests is in progress at the disk, and for a moment after it. Reads,
-//! writes at the head and forwarded writes count. Limiting the share of the time needs no configured or measured speed
-//! of the disk. If clients make the work on a chunk slower, the pause after it is longer. The pause has an upper bound,
-//! so a resync always makes progress.
+//! *Clients are active* while one of their requests is in progress at the disk, and for a moment
+//! after it. Reads, writes at the head and forwarded writes count. Limiting the share of the time
+//! needs no configured or measured speed of the disk. If clients make the work on a chunk slower,
+//! the pause after it is longer. The pause has an upper bound, so a resync always makes progress.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const BYTES_MAX: u64 = 64 << 20;
 /// Bytes that a disk reads and sends at a time while clients are active.
 const BYTES_MAX_BESIDE_CLIENTS: u64 = 1 << 20;
-/// Clients count as active for this long after their last request. This covers short pauses of a program.
+/// Clients count as active for this long after their last request. This covers short pauses of a
+/// program.
 const CLIENT_GONE_AFTER: Duration = Duration::from_millis(500);
 /// The longest pause.
 const REST_MAX: Duration = Duration::from_secs(1);
@@ -49,8 +50,8 @@ pub(crate) struct Pace {
     permits: Semaphore,
     /// Held during work and pauses while clients are active.
     permits_beside_clients: Semaphore,
-    /// When `bytes_per_second` allows the next chunk, and its value then. Locked while a chunk waits for that, so that a chunk that gives
-    /// up has used nothing.
+    /// When `bytes_per_second` allows the next chunk, and its value then. Locked while a chunk
+    /// waits for that, so that a chunk that gives up has used nothing.
     due: tokio::sync::Mutex<Option<(Instant, u64)>>,
     clients: Mutex<Clients>,
 }
@@ -124,7 +125,8 @@ impl Pace {
         }
     }
 
-    /// One of the `parallel` permits, or several for a large chunk, so that all together hold at most `bytes_max`.
+    /// One of the `parallel` permits, or several for a large chunk, so that all together hold at
+    /// most `bytes_max`.
     async fn permit<'a>(
         &self,
         permits: &'a Semaphore,

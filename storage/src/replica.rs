@@ -1,5 +1,6 @@
-//! The decisions of a replica, without I/O, clock or locks. The drivers (`serve_write`, `serve_forwarded`,
-//! `serve_read`, `change`, `forwarder`, `resync`) tell these modules what happened, and do what they answer.
+//! The decisions of a replica, without I/O, clock or locks. The drivers (`serve_write`,
+//! `serve_forwarded`, `serve_read`, `change`, `forwarder`, `resync`) tell these modules what
+//! happened, and do what they answer.
 //!
 //! | question | asked by | answered in |
 //! | --- | --- | --- |

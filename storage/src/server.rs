@@ -1,9 +1,9 @@
 //! Starts a storage node. What all roles have in common is in the crate `role`.
 //!
-//! Order of the start: the data directory is locked; the node listens, and refuses requests because it has no targets
-//! yet; the map arrives, which says what should be on the disks; the disks are opened, which checks and repairs them;
-//! the node claims its id; then its targets start, and heartbeats tell the manager where it listens.
-//! At the end the disks are closed last.
+//! Order of the start: the data directory is locked; the node listens, and refuses requests because
+//! it has no targets yet; the map arrives, which says what should be on the disks; the disks are
+//! opened, which checks and repairs them; the node claims its id; then its targets start, and
+//! heartbeats tell the manager where it listens. At the end the disks are closed last.
 
 mod shown;
 
@@ -126,7 +126,8 @@ impl Role for StorageConfig {
             let membership = diskless.membership().await?;
             let found = disk::open::look_at_all(&env, &config, &membership).await;
             let has_disk = found.iter().any(|disk| matches!(disk.mark, Ok(Some(_))));
-            // While all disks are missing, the node's own directory may be on a file system that is not mounted.
+            // While all disks are missing, the node's own directory may be on a file system that is
+            // not mounted.
             if data.is_none() && (has_disk || membership.is_new()) {
                 data = lock_data(&config.data)?;
             }
@@ -142,7 +143,8 @@ impl Role for StorageConfig {
     }
 }
 
-/// Starts a storage node on an endpoint and disks of the caller. No other process with this `lock` may run.
+/// Starts a storage node on an endpoint and disks of the caller. No other process with this `lock`
+/// may run.
 ///
 /// # Errors
 /// See `ServeError`.
@@ -163,8 +165,8 @@ pub fn serve_on(
     })
 }
 
-/// Locks the node's directory, which holds no data. Returns `None` if the disk that it is on does not work: the node
-/// serves its other disks, each of which is locked as well.
+/// Locks the node's directory, which holds no data. Returns `None` if the disk that it is on does
+/// not work: the node serves its other disks, each of which is locked as well.
 fn lock_data(dir: &Path) -> Result<Option<DataDir>, StartError> {
     match DataDir::open(dir, "storage", DATA_VERSION) {
         Ok(data) => Ok(Some(data)),
@@ -176,7 +178,8 @@ fn lock_data(dir: &Path) -> Result<Option<DataDir>, StartError> {
     }
 }
 
-/// Whether a directory is missing or has no entries. A directory that cannot be read does not count as empty.
+/// Whether a directory is missing or has no entries. A directory that cannot be read does not count
+/// as empty.
 fn is_empty(dir: &Path) -> bool {
     match fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
@@ -189,7 +192,8 @@ struct Diskless {
     node: Arc<Node>,
     mgmtd: MgmtdClient,
     starting: Starting,
-    /// Heartbeats wait for no other task of a real process, and for no other message (protocol M10).
+    /// Heartbeats wait for no other task of a real process, and for no other message
+    /// (protocol M10).
     heartbeat_thread: Option<IoThreads>,
 }
 
@@ -273,7 +277,8 @@ impl Diskless {
         self.node.set_disks(disks.map(Arc::new).collect());
     }
 
-    /// Starts what only a process with real disks does: it watches their directories, sends reports, and follows its settings.
+    /// Starts what only a process with real disks does: it watches their directories, sends
+    /// reports, and follows its settings.
     fn watch(&mut self, config: &StorageConfig) {
         let (node, starting) = (&self.node, &mut self.starting);
         let (present, links) = (watch::Sender::new(config.clone()), Arc::<Links>::default());

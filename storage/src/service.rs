@@ -1,4 +1,5 @@
-//! The requests that a storage node serves (`types::rpc::storage`), and the functions that answer them.
+//! The requests that a storage node serves (`types::rpc::storage`), and the functions that answer
+//! them.
 
 use std::sync::Arc;
 
@@ -122,8 +123,8 @@ fn neighbour_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
         })
 }
 
-/// Runs all updates of a request in parallel, each with a result of its own (W13). Each is admitted by itself
-/// (`forward_budget`), and one that waits for its chunk lock must not delay the others.
+/// Runs all updates of a request in parallel, each with a result of its own (W13). Each is admitted
+/// by itself (`forward_budget`), and one that waits for its chunk lock must not delay the others.
 async fn update_chunks(
     node: Arc<Node>,
     request: UpdateRequest,
@@ -137,7 +138,8 @@ async fn update_chunks(
         if let Err(refusal) =
             incoming.check_capability(item.capability.as_ref(), layer, Right::Write)
         {
-            // A client gets no capability for a sealed layer, but has to learn whether its update has run. Such a layer refuses this one.
+            // A client gets no capability for a sealed layer, but has to learn whether its update
+            // has run. Such a layer refuses this one.
             let marker = node
                 .target_of(item.chain)
                 .and_then(|target| target.marker(layer));
@@ -146,7 +148,8 @@ async fn update_chunks(
         }
         let payload = pull(incoming, item.payload).await?;
         let mut done = serve_write::update(node, item, payload, incoming.deadline).await?;
-        // A client that may only write could compute the content from the checksums before and after its writes.
+        // A client that may only write could compute the content from the checksums before and
+        // after its writes.
         if incoming.limited().is_some() {
             done.checksum = Checksum::default();
         }

@@ -1,8 +1,9 @@
-//! A target: the membership of one disk in one chain, with what its replica has to remember between requests.
+//! A target: the membership of one disk in one chain, with what its replica has to remember between
+//! requests.
 //!
-//! Its `View` (the chain as this node knows it, and the local state) is published as one value, so that no reader
-//! sees a new chain with an old local state. Only `lifecycle` (new maps), `finish_sync` and `take_out` change the
-//! view.
+//! Its `View` (the chain as this node knows it, and the local state) is published as one value, so
+//! that no reader sees a new chain with an old local state. Only `lifecycle` (new maps),
+//! `finish_sync` and `take_out` change the view.
 
 pub(crate) mod changes;
 pub(crate) mod local_state;
@@ -80,19 +81,20 @@ pub(crate) struct Target {
     pub(crate) dedup: Mutex<DedupTable>,
     view: watch::Sender<Arc<View>>,
     locks: ChunkLocks,
-    /// Every update holds it shared. Reopening the target holds it alone, so that no update from before continues
-    /// afterwards.
+    /// Every update holds it shared. Reopening the target holds it alone, so that no update from
+    /// before continues afterwards.
     pub(crate) open_lock: RwLock<()>,
     pub(crate) unconfirmed: Unconfirmed,
-    /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the view says Online.
+    /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the
+    /// view says Online.
     pub(crate) version_sum: AtomicU64,
     /// Its digest when it was last opened, until a chunk is locked (S6).
     digest: Mutex<Option<ContentDigest>>,
     changes: Arc<Changes>,
     /// The committed versions that resyncs have undone since the last one ended (DU5).
     pub(crate) undone: AtomicU64,
-    /// Chunks whose stored bytes do not match their checksum. They are not listed in a resync of this target, so that
-    /// the predecessor sends them.
+    /// Chunks whose stored bytes do not match their checksum. They are not listed in a resync of
+    /// this target, so that the predecessor sends them.
     damaged: Mutex<BTreeSet<ChunkId>>,
     /// The progress of the resync that this target drives.
     pub(crate) resync: Mutex<Option<Progress>>,
@@ -143,7 +145,8 @@ impl Target {
         }
     }
 
-    /// The target was removed from its chain: it answers no requests from now on, and its tasks end.
+    /// The target was removed from its chain: it answers no requests from now on, and its tasks
+    /// end.
     pub(crate) fn retire(&self) {
         self.take_out();
         self.retired.trigger();
@@ -289,8 +292,8 @@ impl Target {
         self.damaged.lock().contains(&chunk)
     }
 
-    /// The predecessor has sent everything to a syncing target (S5), or a waiting one has rebuilt its shards (EC8). Returns true when
-    /// the target is up to date now.
+    /// The predecessor has sent everything to a syncing target (S5), or a waiting one has rebuilt
+    /// its shards (EC8). Returns true when the target is up to date now.
     pub(crate) fn finish_sync(&self, version: ChainVersion, state: PublicState) -> bool {
         let syncing = |view: &View| view.chain.version == version && view.public(self.id) == state;
         self.change_view(|view| {
@@ -308,8 +311,8 @@ impl Target {
         syncing(&view) && view.local == LocalState::UpToDate
     }
 
-    /// Takes the target out of its chain, because only a resync can repair it. Returns true when it was not out
-    /// before.
+    /// Takes the target out of its chain, because only a resync can repair it. Returns true when it
+    /// was not out before.
     pub(crate) fn take_out(&self) -> bool {
         self.change_view(|view| {
             let news = view.local != LocalState::Offline;
@@ -330,8 +333,8 @@ impl Target {
         self.take_out()
     }
 
-    /// Replaces the view if the local state still is `expected`, and returns whether anything changed. Otherwise
-    /// returns `None`.
+    /// Replaces the view if the local state still is `expected`, and returns whether anything
+    /// changed. Otherwise returns `None`.
     pub(crate) fn publish(&self, expected: LocalState, next: View) -> Option<bool> {
         let mut allowed = false;
         let changed = self.change_view(|view| {

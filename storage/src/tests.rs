@@ -1,5 +1,5 @@
-//! Tests of whole chains in one process, with the real service, drivers and engines, and a network in memory. The
-//! tests act as the manager and publish the maps.
+//! Tests of whole chains in one process, with the real service, drivers and engines, and a network
+//! in memory. The tests act as the manager and publish the maps.
 
 mod batches;
 mod cluster;

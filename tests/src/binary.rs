@@ -1,5 +1,5 @@
-//! The `penstock` program under test: `PENSTOCK_BIN`, or the program of this build directory, which is built if
-//! necessary.
+//! The `penstock` program under test: `PENSTOCK_BIN`, or the program of this build directory, which
+//! is built if necessary.
 
 use std::{
     path::{Path, PathBuf},
@@ -26,10 +26,12 @@ fn find() -> PathBuf {
         );
         return std::path::absolute(path).expect("the working directory is there");
     }
-    // Cargo does not build the program of another package for a test, so an outdated one might be tested. `scripts/build` explains the options.
+    // Cargo does not build the program of another package for a test, so an outdated one might be
+    // tested. `scripts/build` explains the options.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
-    // These describe the package of the test. The build script of `ring` depends on them, so nearly everything would be compiled again.
+    // These describe the package of the test. The build script of `ring` depends on them, so nearly
+    // everything would be compiled again.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

@@ -1,4 +1,5 @@
-//! A real cluster on this machine: `penstock dev up` of the real program, in a directory of its own.
+//! A real cluster on this machine: `penstock dev up` of the real program, in a directory of its
+//! own.
 //!
 //! `.config/nextest.toml` says how many clusters run at a time, and which tests run alone.
 //! Dropping a cluster runs `dev down`. If the test failed, the ends of the logs are printed first.
@@ -129,7 +130,8 @@ impl Cluster {
         run::penstock(all)
     }
 
-    /// Mounts it at another directory as well. The log of that mount lies beside those of the cluster.
+    /// Mounts it at another directory as well. The log of that mount lies beside those of the
+    /// cluster.
     pub fn mount_at(&self, dir: &str, options: &str) -> Ended {
         let log = self.dir().join("logs/second-mount.log");
         let log = log.display().to_string();
@@ -218,7 +220,8 @@ impl Cluster {
         pid.unwrap_or_else(|| panic!("{name} is not running"))
     }
 
-    /// The process that serves the mount. The process of the service `mount` replaces it if it dies.
+    /// The process that serves the mount. The process of the service `mount` replaces it if it
+    /// dies.
     pub fn serving_pid(&self) -> u32 {
         let holder = self.pid("mount");
         wait::until(

@@ -1,12 +1,12 @@
 //! What a file may contain after the mount through which it was written has died.
 //!
-//! Bytes that were synced or closed must be there. Each byte that was written later is there or not, but must never be
-//! mixed with anything else.
+//! Bytes that were synced or closed must be there. Each byte that was written later is there or
+//! not, but must never be mixed with anything else.
 
 use std::{collections::BTreeSet, ops::Range};
 
-/// The writes to one file, in order. They overwrite bytes or continue at the end, and leave no holes. They contain no
-/// zeros, so that missing bytes can be recognized.
+/// The writes to one file, in order. They overwrite bytes or continue at the end, and leave no
+/// holes. They contain no zeros, so that missing bytes can be recognized.
 #[derive(Debug, Default)]
 pub struct History {
     durable: Vec<u8>,
@@ -56,8 +56,9 @@ impl History {
 
     /// Compares the history with the content that the file has now.
     ///
-    /// The client sends the chunks of a file in parallel, so a later chunk can be there without an earlier one. Then the
-    /// missing bytes read as zeros. Within a chunk, appended bytes arrive in their order.
+    /// The client sends the chunks of a file in parallel, so a later chunk can be there without an
+    /// earlier one. Then the missing bytes read as zeros. Within a chunk, appended bytes arrive in
+    /// their order.
     ///
     /// # Errors
     /// The first difference that the death of the mount does not explain.
@@ -90,7 +91,8 @@ impl History {
         Ok(())
     }
 
-    /// Splits the file so that each write covers a part completely or not at all, and each part lies in one chunk.
+    /// Splits the file so that each write covers a part completely or not at all, and each part
+    /// lies in one chunk.
     fn ranges(&self, length: usize, chunk_size: usize) -> Vec<Range<usize>> {
         let writes = self
             .later
@@ -113,7 +115,8 @@ mod tests {
 
     const CHUNK: usize = 8;
 
-    /// Six synced bytes, then three writes that append to them, and one that overwrites two of them.
+    /// Six synced bytes, then three writes that append to them, and one that overwrites two of
+    /// them.
     fn history() -> History {
         let mut history = History::default();
         history.writes(0, b"aaaaaa".to_vec());

@@ -1,4 +1,5 @@
-//! A second storage node that joins a cluster with an invitation, and other servers that `penstock dev` does not start.
+//! A second storage node that joins a cluster with an invitation, and other servers that
+//! `penstock dev` does not start.
 
 use std::{
     path::Path,
@@ -56,7 +57,8 @@ impl Node {
         }
     }
 
-    /// Starts a server of the cluster that was killed. Unlike `Cluster::start`, this needs no working manager.
+    /// Starts a server of the cluster that was killed. Unlike `Cluster::start`, this needs no
+    /// working manager.
     pub fn alone(cluster: &Cluster, name: &str) -> Self {
         let config = cluster.dir().join(name).join("config.toml");
         let role = name.split('-').next().unwrap_or(name);

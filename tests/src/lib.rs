@@ -1,4 +1,5 @@
-//! Shared code of the end-to-end tests: a real cluster of real processes, loads, and functions that observe them.
+//! Shared code of the end-to-end tests: a real cluster of real processes, loads, and functions that
+//! observe them.
 //!
 //! All functions panic with a message that says what happened, because only tests use them.
 

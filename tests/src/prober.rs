@@ -1,5 +1,6 @@
-//! A process that continuously creates, writes, syncs, reads, renames, lists and removes small files. It records each
-//! error and the longest time of one round. This shows the effect of a killed server on users.
+//! A process that continuously creates, writes, syncs, reads, renames, lists and removes small
+//! files. It records each error and the longest time of one round. This shows the effect of a
+//! killed server on users.
 
 use std::{
     env,
@@ -44,9 +45,10 @@ pub struct Prober(Child);
 impl Prober {
     /// Starts a prober in `dir`, which is created.
     ///
-    /// The prober runs in a process of its own, which executes this program again. When a process starts a program, the
-    /// copies of all its open files are closed, and closing a file on the mount waits for the servers. So a thread of
-    /// the test would delay the very command that restarts a server.
+    /// The prober runs in a process of its own, which executes this program again. When a process
+    /// starts a program, the copies of all its open files are closed, and closing a file on the
+    /// mount waits for the servers. So a thread of the test would delay the very command that
+    /// restarts a server.
     pub fn start(dir: &Path) -> Self {
         fs::create_dir_all(dir).expect("the prober's directory can be made");
         let child = Command::new(env::current_exe().expect("a program knows its file"))
@@ -70,7 +72,8 @@ impl Prober {
         serde_json::from_str(&result).expect("a prober's result")
     }
 
-    /// Stops the prober. Panics if there was an error, or a round longer than `limit`. Returns the longest time.
+    /// Stops the prober. Panics if there was an error, or a round longer than `limit`. Returns the
+    /// longest time.
     pub fn expect_no_error(self, limit: Duration) -> Duration {
         let seen = self.stop();
         assert!(
@@ -98,8 +101,8 @@ impl Drop for Prober {
     }
 }
 
-/// Runs the prober if this process was started for it; otherwise does nothing. Each program that uses probers calls
-/// this from a test named `prober_process`.
+/// Runs the prober if this process was started for it; otherwise does nothing. Each program that
+/// uses probers calls this from a test named `prober_process`.
 pub fn process() {
     let dir = PathBuf::from(env::var_os(DIR_VARIABLE).expect(DIR_VARIABLE));
     let stop = Arc::new(AtomicBool::new(false));

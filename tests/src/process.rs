@@ -1,4 +1,5 @@
-//! Processes as the kernel shows them: whether they are alive, their memory, and their processor time.
+//! Processes as the kernel shows them: whether they are alive, their memory, and their processor
+//! time.
 
 use std::{
     fs,
@@ -23,20 +24,22 @@ impl Drop for Killed {
 
 /// Sends a signal to a process, directly.
 ///
-/// Starting a program for this (`dev kill`) would close copies of all files that the test has open, and closing a file on
-/// a mount writes its data and waits for the servers.
+/// Starting a program for this (`dev kill`) would close copies of all files that the test has open,
+/// and closing a file on a mount writes its data and waits for the servers.
 pub fn signal(pid: u32, signal: Signal) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     kill_process(pid.expect("a pid"), signal).expect("our own process can be signalled");
 }
 
-/// Kills the process of a service together with those that it has started, as the death of their machine would. A mount has two.
+/// Kills the process of a service together with those that it has started, as the death of their
+/// machine would. A mount has two.
 pub fn kill_group(leader: u32) {
     let pid = i32::try_from(leader).ok().and_then(Pid::from_raw);
     kill_process_group(pid.expect("a pid"), Signal::KILL).expect("our own processes can be killed");
 }
 
-/// Starts strace on a thread, or with the option `-f` on all threads of a process, and waits until it traces them.
+/// Starts strace on a thread, or with the option `-f` on all threads of a process, and waits until
+/// it traces them.
 pub fn strace(pid: u32, options: &[&str]) -> Killed {
     let mut strace = Command::new("strace");
     strace.args(options).args(["-q", "-p", &pid.to_string()]);

@@ -39,7 +39,8 @@ impl Ended {
         self
     }
 
-    /// Panics unless the program failed with this code and printed all of these texts to standard error.
+    /// Panics unless the program failed with this code and printed all of these texts to standard
+    /// error.
     pub fn expect_error(self, code: i32, parts: &[&str]) -> Self {
         assert_eq!(self.code, Some(code), "{}{}", self.stdout, self.stderr);
         assert!(
@@ -96,7 +97,7 @@ pub fn installed(program: &str) -> bool {
 /// Prints a measurement or a remark into the output of the test.
 pub fn note(text: &str) {
     use std::io::Write as _;
-    // Directly to standard error, because the test harness hides the output of successful tests. If standard error is
-    // closed, the text is lost.
+    // Directly to standard error, because the test harness hides the output of successful tests. If
+    // standard error is closed, the text is lost.
     let _gone = writeln!(std::io::stderr().lock(), "    {text}").is_err();
 }

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::{cluster::Cluster, process, run};
 
-/// A second mount. Dropping it unmounts it, also if the test has failed, because a remaining mount would block all later
-/// tests.
+/// A second mount. Dropping it unmounts it, also if the test has failed, because a remaining mount
+/// would block all later tests.
 #[derive(Debug)]
 pub struct SecondMount(PathBuf);
 
@@ -34,8 +34,8 @@ impl SecondMount {
         Self(dir)
     }
 
-    /// Mounts as a new machine does: with an invitation for a client with this name. `grant` are options of the invitation, and `options`
-    /// those of the command that mounts.
+    /// Mounts as a new machine does: with an invitation for a client with this name. `grant` are
+    /// options of the invitation, and `options` those of the command that mounts.
     pub fn invited(cluster: &Cluster, name: &str, grant: &[&str], options: &[&str]) -> Self {
         let invite = [
             "admin", "access", "invite", "client", "--json", "--name", name,

@@ -1,5 +1,5 @@
-//! Creates trees of files like those that people copy: many small files, some large ones, empty ones, symlinks, and
-//! deep directories. The same seed always produces the same tree.
+//! Creates trees of files like those that people copy: many small files, some large ones, empty
+//! ones, symlinks, and deep directories. The same seed always produces the same tree.
 
 use std::{
     fs, io,
@@ -48,8 +48,8 @@ pub fn make(root: &Path, seed: u64, shape: TreeShape) -> io::Result<()> {
     Ok(())
 }
 
-/// Every tenth file is empty, and every twentieth is ten times as large as the average. Some sizes are at the
-/// boundaries of blocks.
+/// Every tenth file is empty, and every twentieth is ten times as large as the average. Some sizes
+/// are at the boundaries of blocks.
 fn content(rng: &mut SmallRng, number: u32, average: u64) -> Vec<u8> {
     let length = match number % 20 {
         3 | 13 => 0,

@@ -1,4 +1,5 @@
-//! Tests wait for a condition, not for a fixed time. So on a slow machine they take longer, but do not fail.
+//! Tests wait for a condition, not for a fixed time. So on a slow machine they take longer, but do
+//! not fail.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ pub fn now() -> Instant {
     Env::real().now()
 }
 
-/// Lets other processes run for a moment. These tests block and have no runtime to sleep on, so this waits for a signal
-/// that is never sent.
+/// Lets other processes run for a moment. These tests block and have no runtime to sleep on, so
+/// this waits for a signal that is never sent.
 pub fn pause(duration: Duration) {
     let unused = Mutex::new(());
     let timed_out = Condvar::default().wait_while_for(&mut unused.lock(), |()| true, duration);

@@ -1,4 +1,5 @@
-//! Mistakes of users, and data from unknown programs: each must cause a clear error, and the cluster must keep running.
+//! Mistakes of users, and data from unknown programs: each must cause a clear error, and the
+//! cluster must keep running.
 
 mod command_line;
 mod data_dir;

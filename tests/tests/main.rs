@@ -1,4 +1,5 @@
-//! The tests of the whole system: rules for the sources, real clusters under load and with failures, and invalid input.
+//! The tests of the whole system: rules for the sources, real clusters under load and with
+//! failures, and invalid input.
 
 mod bad_input;
 mod e2e;

@@ -60,11 +60,12 @@ pub(crate) enum AccessVerb {
     },
     /// Choose what is encrypted between the machines. No process has to be restarted.
     Encrypt {
-        /// `names`: everything except the content of files. `all`: the content as well; RDMA is not used then.
+        /// `names`: everything except the content of files. `all`: the content as well; RDMA is not
+        /// used then.
         what: Encryption,
     },
-    /// Let the servers of an open cluster make keys, and write the cluster file of its first admin. The cluster stays
-    /// open until `require`.
+    /// Let the servers of an open cluster make keys, and write the cluster file of its first admin.
+    /// The cluster stays open until `require`.
     Start {
         /// The new cluster file. If the command was interrupted, name the same file again.
         file: PathBuf,
@@ -75,7 +76,8 @@ pub(crate) enum AccessVerb {
         #[arg(long)]
         force: bool,
     },
-    /// Let everyone who reaches the servers use the cluster without a key, and do everything. The keys are kept.
+    /// Let everyone who reaches the servers use the cluster without a key, and do everything. The
+    /// keys are kept.
     Open,
 }
 
@@ -100,11 +102,12 @@ pub(crate) struct AccessInviteArgs {
     /// The name in the list. A client needs one [default: the role and the node id].
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// The node id, for a server that returns with its data but has lost its key. First remove its old entry
-    /// [default: an unused one].
+    /// The node id, for a server that returns with its data but has lost its key. First remove its
+    /// old entry [default: an unused one].
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u32>,
-    /// Let any number of servers join, until the invitation is removed. Its name is ROLE-invitation, unless you give --name.
+    /// Let any number of servers join, until the invitation is removed. Its name is
+    /// ROLE-invitation, unless you give --name.
     #[arg(long, conflicts_with = "node")]
     pub(crate) many: bool,
     #[command(flatten)]
@@ -457,7 +460,8 @@ async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<
     )
 }
 
-/// Prints `done` if all servers have confirmed a change. Otherwise the error says what has `happened`, and what the others `still` do.
+/// Prints `done` if all servers have confirmed a change. Otherwise the error says what has
+/// `happened`, and what the others `still` do.
 fn report(
     reply: RemovePrincipalReply,
     happened: &str,

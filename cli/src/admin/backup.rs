@@ -34,7 +34,8 @@ const PROBLEMS_SHOWN_MAX: usize = 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupVerb {
-    /// Back up all names, attributes and the cluster map to a new directory, while the cluster is running.
+    /// Back up all names, attributes and the cluster map to a new directory, while the cluster is
+    /// running.
     #[command(after_help = "\
 DIR must not exist. It appears only when the backup is complete and on stable storage; until then it
 is named DIR.partial. An interrupted backup leaves no files. The backup does not contain the content
@@ -101,7 +102,8 @@ pub(crate) struct RestoreArgs {
     /// The id of the lost server, if several metadata servers are away.
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u32>,
-    /// Make only the `data` directory, for a server with a configuration file of your own. DIR must be empty or missing.
+    /// Make only the `data` directory, for a server with a configuration file of your own. DIR must
+    /// be empty or missing.
     #[arg(long, conflicts_with = "node")]
     pub(crate) data_only: bool,
 }
@@ -269,7 +271,8 @@ async fn with_progress<T>(
     loop {
         tokio::select! {
             done = &mut work => return done,
-            // Without a signal handler, Ctrl-C would end the process and leave an incomplete directory.
+            // Without a signal handler, Ctrl-C would end the process and leave an incomplete
+            // directory.
             _terminated = &mut terminated => break,
             () = env.sleep(PROGRESS_INTERVAL) => {}
         }

@@ -32,8 +32,8 @@ use types::{
 use super::word;
 use crate::{cluster::Cluster, out};
 
-/// A node is notified with its next heartbeat and reports the change with the following one. More time than this means
-/// a fault.
+/// A node is notified with its next heartbeat and reports the change with the following one. More
+/// time than this means a fault.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 /// The search for the places of many new chains takes some seconds.
 const CREATE_LIMIT: Duration = Duration::from_secs(30);
@@ -53,7 +53,8 @@ pub(crate) enum ChainVerb {
     Order(ChainOrderArgs),
     /// Change the order of a chain by one step towards the preferred order.
     Rotate(ChainRotateArgs),
-    /// DATA LOSS: make an unavailable chain continue with a target that may lack acknowledged writes.
+    /// DATA LOSS: make an unavailable chain continue with a target that may lack acknowledged
+    /// writes.
     ForceLastServing(ForceArgs),
     /// List what forced changes of chains have given up.
     Losses,
@@ -73,7 +74,8 @@ Examples:
   penstock admin chain create --replicas 3
   penstock admin chain create --code 8+3 --table 2")]
 pub(crate) struct ChainCreateArgs {
-    /// The number of chains or groups [default: 12 targets for each disk, so that the cluster can double].
+    /// The number of chains or groups [default: 12 targets for each disk, so that the cluster can
+    /// double].
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u32>,
     /// The number of replicas in each chain.
@@ -370,7 +372,8 @@ struct Step {
     target: Option<TargetId>,
 }
 
-/// Performs one step towards the preferred order. Returns when the target has been taken out of service.
+/// Performs one step towards the preferred order. Returns when the target has been taken out of
+/// service.
 async fn rotate(cluster: &Cluster, args: &ChainRotateArgs, json: bool) -> anyhow::Result<()> {
     let chain = ChainId(args.chain);
     let reply = cluster

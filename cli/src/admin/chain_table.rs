@@ -1,4 +1,5 @@
-//! `penstock admin table`: lists chain tables, appends versions, and changes the number of replicas.
+//! `penstock admin table`: lists chain tables, appends versions, and changes the number of
+//! replicas.
 
 use clap::{Args as ClapArgs, Subcommand};
 use serde::Serialize;

@@ -1,6 +1,8 @@
-//! `penstock admin check`: checks the namespace, the files and their replicas while the cluster is used (protocol CK1 to CK5).
+//! `penstock admin check`: checks the namespace, the files and their replicas while the cluster is
+//! used (protocol CK1 to CK5).
 //!
-//! Programs change all of these meanwhile, so the first look only finds suspects. A finding is what a second look confirms.
+//! Programs change all of these meanwhile, so the first look only finds suspects. A finding is what
+//! a second look confirms.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -45,12 +47,15 @@ Examples:
 
 Exit codes: 0 nothing was found; 1 there are findings, or a chain did not answer; 2 wrong usage.")]
 pub(crate) struct CheckArgs {
-    /// Report only what is below this path, which starts at the root of the file system. All records are read anyway.
+    /// Report only what is below this path, which starts at the root of the file system. All
+    /// records are read anyway.
     path: Option<String>,
-    /// Also read all data on all replicas, and verify its checksums. The nodes repair damaged chunks from other replicas.
+    /// Also read all data on all replicas, and verify its checksums. The nodes repair damaged
+    /// chunks from other replicas.
     #[arg(long)]
     data: bool,
-    /// Mark the files that lack chunks for `penstock admin file lost`, and correct counters. This deletes no data.
+    /// Mark the files that lack chunks for `penstock admin file lost`, and correct counters. This
+    /// deletes no data.
     #[arg(long)]
     repair: bool,
 }
@@ -144,7 +149,8 @@ impl Problem {
     }
 }
 
-/// A removed file that is still open. That is no problem, but it takes space. The JSON form is a stable interface.
+/// A removed file that is still open. That is no problem, but it takes space. The JSON form is a
+/// stable interface.
 #[derive(Debug, Serialize)]
 struct Kept {
     inode: InodeId,

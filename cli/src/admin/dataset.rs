@@ -1,4 +1,5 @@
-//! `penstock admin dataset`: directories whose files are in a bucket. The commands only say what is wanted; the movers do the work.
+//! `penstock admin dataset`: directories whose files are in a bucket. The commands only say what is
+//! wanted; the movers do the work.
 
 pub(crate) mod args;
 mod uploads;
@@ -110,7 +111,8 @@ impl<'a> View<'a> {
     }
 }
 
-/// Removed bytes can be counted before the stored ones, so the number can be below zero for a moment.
+/// Removed bytes can be counted before the stored ones, so the number can be below zero for a
+/// moment.
 fn stored(set: &DataSet, used: &DataSetUse) -> u64 {
     let stored = used.stored_bytes.cast_signed().max(0).cast_unsigned();
     stored.min(set.bytes)
@@ -310,7 +312,8 @@ fn owner(text: &str) -> anyhow::Result<(u32, u32)> {
     Ok((uid, gid))
 }
 
-/// The third field of the line with this name, and the fourth one if it is a number. A number stands for itself.
+/// The third field of the line with this name, and the fourth one if it is a number. A number
+/// stands for itself.
 fn id_in(file: &str, name: &str) -> anyhow::Result<(u32, Option<u32>)> {
     if let Ok(id) = name.parse() {
         return Ok((id, None));

@@ -1,5 +1,5 @@
-//! `penstock admin disk init` prepares an empty directory as a disk of a storage node. `penstock admin disk check`
-//! checks the disk of a stopped storage node, and repairs it.
+//! `penstock admin disk init` prepares an empty directory as a disk of a storage node.
+//! `penstock admin disk check` checks the disk of a stopped storage node, and repairs it.
 
 use std::{
     io::{IsTerminal as _, Write as _},
@@ -90,10 +90,12 @@ usage.")]
 pub(crate) struct DiskCheckArgs {
     /// The directory of the disk.
     pub(crate) dir: PathBuf,
-    /// Repair what can be repaired without losing data: replay the log and remove unreferenced files.
+    /// Repair what can be repaired without losing data: replay the log and remove unreferenced
+    /// files.
     #[arg(long)]
     pub(crate) repair: bool,
-    /// DATA LOSS: also drop chunks that cannot be read. They are lost permanently if no other replica has them.
+    /// DATA LOSS: also drop chunks that cannot be read. They are lost permanently if no other
+    /// replica has them.
     #[arg(long, requires = "repair")]
     pub(crate) drop_damaged: bool,
 }

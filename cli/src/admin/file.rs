@@ -1,5 +1,5 @@
-//! `penstock admin file`: commands on files by path. Paths start at the root of the file system, independent of where
-//! it is mounted.
+//! `penstock admin file`: commands on files by path. Paths start at the root of the file system,
+//! independent of where it is mounted.
 
 mod layout;
 pub(super) mod limits;
@@ -28,7 +28,8 @@ use crate::{admin::file::limits::SetCacheArgs, cluster, cluster::ClusterArgs, ou
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum FileVerb {
-    /// Count the files that have chunks, and those among them that the metadata server does not know.
+    /// Count the files that have chunks, and those among them that the metadata server does not
+    /// know.
     #[command(after_help = "\
 WARNING: unknown files can be YOUR DATA. This is the case when the metadata store was lost or was
 restored from an old copy. Nothing removes these files automatically.
@@ -56,7 +57,8 @@ Examples:
         /// Remove the chunks that lie outside of the layout of their file.
         #[arg(long, conflicts_with = "list")]
         remove: bool,
-        /// DATA LOSS: also remove all chunks of unknown files. After a restore, these are the files that are newer than the backup.
+        /// DATA LOSS: also remove all chunks of unknown files. After a restore, these are the files
+        /// that are newer than the backup.
         #[arg(long, requires = "remove")]
         unknown: bool,
     },

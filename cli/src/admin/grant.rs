@@ -27,7 +27,8 @@ pub(crate) struct GrantArgs {
     /// The users that the client can act as, for example 1000-1999,2500 [default: all except root].
     #[arg(long, value_name = "IDS", conflicts_with_all = ["user", "keep_root"])]
     pub(crate) users: Option<IdSet>,
-    /// The groups that the client can act as [default: all except 0]. Required with --users, because groups give rights too.
+    /// The groups that the client can act as [default: all except 0]. Required with --users,
+    /// because groups give rights too.
     #[arg(long, value_name = "IDS", conflicts_with = "keep_root")]
     pub(crate) groups: Option<IdSet>,
     /// The user and group that replace all others [default: 65534:65534].

@@ -54,7 +54,8 @@ pub(crate) enum JobVerb {
         /// The job.
         job: u64,
     },
-    /// End a job. Copies that are not complete are given up, and a drained node or disk is used again.
+    /// End a job. Copies that are not complete are given up, and a drained node or disk is used
+    /// again.
     Cancel {
         /// The job.
         job: u64,

@@ -66,8 +66,9 @@ Example:
 pub(crate) struct ManagerRemoveArgs {
     /// The node id of the manager; see `penstock admin manager list`.
     pub(crate) id: u32,
-    /// Remove it although another manager is away. An attacker with the key of the removed manager can take over the cluster
-    /// through that one, until it has reached the leader or was removed too.
+    /// Remove it although another manager is away. An attacker with the key of the removed manager
+    /// can take over the cluster through that one, until it has reached the leader or was removed
+    /// too.
     #[arg(long)]
     pub(crate) force: bool,
 }

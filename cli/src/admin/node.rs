@@ -1,4 +1,5 @@
-//! `penstock admin node`: lists the registered processes and their disks, and says what is to happen to them.
+//! `penstock admin node`: lists the registered processes and their disks, and says what is to
+//! happen to them.
 
 use anyhow::bail;
 use clap::Subcommand;
@@ -78,7 +79,8 @@ Example:
         /// The nodes.
         #[arg(required = true)]
         nodes: Vec<u32>,
-        /// Also require that all targets of their chains serve, so that no chain loses a second replica.
+        /// Also require that all targets of their chains serve, so that no chain loses a second
+        /// replica.
         #[arg(long)]
         complete: bool,
     },
@@ -243,7 +245,8 @@ fn check_stop(routing: &RoutingInfo, nodes: &[NodeId], needs_all: bool) -> anyho
     )
 }
 
-/// How many more members the weakest group can lose without these targets (protocol EC10). `None` if no group has one of them.
+/// How many more members the weakest group can lose without these targets (protocol EC10). `None`
+/// if no group has one of them.
 ///
 /// # Errors
 /// If a group would be unavailable, or with `needs_all` if it lacks another member.

@@ -1,4 +1,5 @@
-//! The commands of `penstock admin access` that change how the running processes of a cluster connect to each other.
+//! The commands of `penstock admin access` that change how the running processes of a cluster
+//! connect to each other.
 
 use std::{path::Path, time::Duration};
 
@@ -20,7 +21,8 @@ use types::{
 
 use crate::{cluster::Cluster, out};
 
-/// How long a change may take. A new leader first waits for the clients, and then all servers confirm the change.
+/// How long a change may take. A new leader first waits for the clients, and then all servers
+/// confirm the change.
 const CHANGE_LIMIT: Duration = Duration::from_secs(30);
 /// How often the managers are asked whether the servers have made their keys.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,7 +75,8 @@ pub(super) async fn start(cluster: &Cluster, file: &Path, json: bool) -> anyhow:
     let Some(key) = &config.key.0 else {
         bail!("{name} exists already; choose another file");
     };
-    // Written first, and kept after a failure: without the file, the key of the only admin may be lost.
+    // Written first, and kept after a failure: without the file, the key of the only admin may be
+    // lost.
     save(&config)?;
     cluster.ask::<StartList>(&key.public()?).await?;
     let deadline = cluster.now() + CHANGE_LIMIT;

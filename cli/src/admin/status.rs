@@ -60,7 +60,8 @@ struct Report {
     metadata_servers: Vec<MetaView>,
     chains: ChainCount,
     space: Space,
-    /// The newest backup of the namespace; `None` when there is none or no metadata server answered.
+    /// The newest backup of the namespace; `None` when there is none or no metadata server
+    /// answered.
     last_backup: Option<LastBackupView>,
     /// The page of the leading manager; `None` in the first seconds of its term.
     page: Option<PageView>,

@@ -21,7 +21,8 @@ use crate::{cluster::Cluster, out};
 pub(crate) enum TargetVerb {
     /// List all targets.
     List,
-    /// Add a target to a chain. This creates another replica, on a disk of a node that the chain does not use yet.
+    /// Add a target to a chain. This creates another replica, on a disk of a node that the chain
+    /// does not use yet.
     Add(TargetAddArgs),
     /// Remove an offline target from its chain permanently.
     Remove(TargetRemoveArgs),

@@ -1,8 +1,8 @@
 //! `penstock admin trace`: collects the lines about a slow request from the logs of all processes.
 //!
-//! The lines are those of `common::trace`, as text or JSON. A request that carried parts of several others has its own
-//! id, and its line lists their ids. So the output for an id also contains the lines of the requests that carried parts
-//! of it.
+//! The lines are those of `common::trace`, as text or JSON. A request that carried parts of several
+//! others has its own id, and its line lists their ids. So the output for an id also contains the
+//! lines of the requests that carried parts of it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,8 @@ use crate::{
 const MARK: &str = "slow request";
 /// The number of requests that are listed if no id is given.
 const LATEST: usize = 20;
-/// The maximum length of a line. The rest of a longer line is skipped, because the file may not be a log.
+/// The maximum length of a line. The rest of a longer line is skipped, because the file may not be
+/// a log.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 /// How long the managers may take to return the addresses of the servers.
 const NAMES_LIMIT: Duration = Duration::from_secs(2);
@@ -48,7 +49,8 @@ Examples:
 pub(crate) struct TraceArgs {
     /// The trace id of a request. Without an id, the latest slow requests are listed.
     pub(crate) id: Option<common::trace::TraceId>,
-    /// Log files, or directories with log files. Default: the directory `logs` beside the cluster file.
+    /// Log files, or directories with log files. Default: the directory `logs` beside the cluster
+    /// file.
     #[arg(long, value_name = "PATH", num_args = 1..)]
     pub(crate) logs: Vec<PathBuf>,
 }
@@ -105,8 +107,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// All lines about slow requests, in the order of their times. Warns about files that cannot be read, and fails if that
-/// applies to all of them.
+/// All lines about slow requests, in the order of their times. Warns about files that cannot be
+/// read, and fails if that applies to all of them.
 fn read_all(logs: &[PathBuf], beside: Option<PathBuf>) -> anyhow::Result<Vec<Line>> {
     let files = match (logs, beside) {
         ([], Some(beside)) if beside.is_dir() => log_files(&beside)?,
@@ -158,8 +160,9 @@ fn read(path: &Path, lines: &mut Vec<Line>) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the next line without its end, and at most `LINE_BYTES_MAX` of it. Returns false at the end of the file.
-/// The rest of a long line with zero bytes, which no log contains, counts as further lines.
+/// Reads the next line without its end, and at most `LINE_BYTES_MAX` of it. Returns false at the
+/// end of the file. The rest of a long line with zero bytes, which no log contains, counts as
+/// further lines.
 fn read_line(file: &mut BufReader<File>, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     let read = file.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', line)?;
@@ -171,8 +174,8 @@ fn read_line(file: &mut BufReader<File>, line: &mut Vec<u8>) -> io::Result<bool>
     Ok(read > 0)
 }
 
-/// Skips a hole at the current position. Files such as `/var/log/lastlog` can have holes of many gigabytes, and reading
-/// them would take minutes. Returns false if the file cannot have holes.
+/// Skips a hole at the current position. Files such as `/var/log/lastlog` can have holes of many
+/// gigabytes, and reading them would take minutes. Returns false if the file cannot have holes.
 fn skip_hole(file: &mut BufReader<File>) -> io::Result<bool> {
     let Ok(position) = file.stream_position() else {
         return Ok(false);
@@ -249,7 +252,8 @@ fn waited_for(text: &str) -> impl Iterator<Item = TraceId> {
     mentions.filter_map(|rest| rest.get(..16)?.parse().ok())
 }
 
-/// The lines of a request, of those that it carried, and of those that carried it or that it waited for.
+/// The lines of a request, of those that it carried, and of those that carried it or that it waited
+/// for.
 fn of_request(lines: &[Line], id: TraceId) -> Vec<Line> {
     let own = lines.iter().filter(|line| line.trace == id);
     let mut ids: BTreeSet<TraceId> = own.flat_map(|line| carried(&line.text)).collect_tree();
@@ -272,7 +276,8 @@ fn of_request(lines: &[Line], id: TraceId) -> Vec<Line> {
     lines.cloned().collect()
 }
 
-/// The newest line of each of the latest requests. A line of the process in which the request began is preferred.
+/// The newest line of each of the latest requests. A line of the process in which the request began
+/// is preferred.
 fn latest(lines: Vec<Line>) -> Vec<Line> {
     let mut newest: BTreeMap<TraceId, Line> = BTreeMap::new();
     let began_here = |line: &Line| field(&line.text, "from").is_none();
@@ -289,7 +294,8 @@ fn latest(lines: Vec<Line>) -> Vec<Line> {
     latest.split_off(latest.len().saturating_sub(LATEST))
 }
 
-/// The names of the servers by address. Empty if the managers do not answer, because they may be the slow part.
+/// The names of the servers by address. Empty if the managers do not answer, because they may be
+/// the slow part.
 async fn names(env: &Env, file: &Path) -> BTreeMap<String, String> {
     let asked = async { Cluster::open(env, file).ok()?.routing().await.ok() };
     let map = env.timeout(NAMES_LIMIT, asked).await.ok().flatten();

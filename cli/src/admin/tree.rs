@@ -33,7 +33,8 @@ Example:
 pub(crate) struct TreeCreateArgs {
     /// The directory, from the root of the file system.
     pub(crate) path: String,
-    /// The user and group that the directory will belong to [default: unchanged, or root for a new one].
+    /// The user and group that the directory will belong to [default: unchanged, or root for a new
+    /// one].
     #[arg(long, value_name = "UID:GID")]
     pub(crate) owner: Option<Account>,
 }

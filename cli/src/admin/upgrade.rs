@@ -1,4 +1,5 @@
-//! `penstock admin upgrade`: says which server to upgrade next, and ends an upgrade (protocol OP20 to OP22).
+//! `penstock admin upgrade`: says which server to upgrade next, and ends an upgrade
+//! (protocol OP20 to OP22).
 //!
 //! Each server is asked for its release directly, because the managers may still have the old one.
 
@@ -40,7 +41,8 @@ Mounts come last: `penstock mount --replace DIR` upgrades one while programs use
 pub(crate) enum UpgradeVerb {
     /// List the release of each server.
     List,
-    /// Print the id, role and host of a server that can be restarted with the new release now. Prints nothing if none is left.
+    /// Print the id, role and host of a server that can be restarted with the new release now.
+    /// Prints nothing if none is left.
     Next {
         /// Wait until there is one, instead of failing.
         #[arg(long)]
@@ -148,7 +150,8 @@ async fn next(cluster: &Cluster, waits: bool, json: bool) -> anyhow::Result<()> 
 fn print_next(next: Option<ServerLine<'_>>, json: bool) -> anyhow::Result<()> {
     match next {
         _ if json => return out::json(&next),
-        // A script passes the host to ssh, and a stolen server can announce any text as its address.
+        // A script passes the host to ssh, and a stolen server can announce any text as its
+        // address.
         Some(it)
             if it.host.starts_with('-')
                 || !it
@@ -265,7 +268,8 @@ mod tests {
 
     use super::*;
 
-    /// Storage nodes 1 to 4, a metadata server and a manager, all with an old release. Nodes 1 and 2 share a chain.
+    /// Storage nodes 1 to 4, a metadata server and a manager, all with an old release. Nodes 1 and
+    /// 2 share a chain.
     fn old_cluster() -> (RoutingInfo, Releases) {
         let (mut routing, chain) = (RoutingInfo::default(), ChainId(1));
         for (id, kind) in (1..).map(NodeId).zip(

@@ -17,10 +17,12 @@ pub(crate) enum BenchCommand {
     /// Measure one replication chain: three storage nodes, with the client library in this process.
     #[command(after_help = CHAIN_HELP)]
     Chain(CompareArgs),
-    /// Measure the ring of a mount, through which programs read and write without system calls for each operation.
+    /// Measure the ring of a mount, through which programs read and write without system calls for
+    /// each operation.
     #[command(after_help = RING_HELP)]
     Ring(RingArgs),
-    /// Measure the namespace: a metadata server on the embedded store, with clients in this process.
+    /// Measure the namespace: a metadata server on the embedded store, with clients in this
+    /// process.
     Meta(MetaArgs),
     /// Measure a mounted directory, and compare it with the raw disk.
     #[command(after_help = MOUNT_HELP)]
@@ -139,7 +141,8 @@ pub(crate) struct CompareArgs {
 pub(crate) struct RingArgs {
     #[command(flatten)]
     pub(crate) compare: CompareArgs,
-    /// The number of small files (160 KB) [default: as many as have the size of --size; with --only, none].
+    /// The number of small files (160 KB) [default: as many as have the size of --size; with
+    /// --only, none].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub(crate) files: Option<u32>,
 }
@@ -164,7 +167,8 @@ pub(crate) struct MetaArgs {
     /// The directory for all files, on the disk to be measured.
     #[arg(long, value_name = "DIR", default_value = "penstock-bench")]
     pub(crate) dir: PathBuf,
-    /// The number of clients. Several numbers, separated by commas, are measured one after the other.
+    /// The number of clients. Several numbers, separated by commas, are measured one after the
+    /// other.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) clients: Vec<u32>,
     /// Where the namespace is stored.
@@ -173,7 +177,8 @@ pub(crate) struct MetaArgs {
     /// The number of metadata servers; more than one need FoundationDB.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) servers: u32,
-    /// The cluster file for --store fdb. The benchmark leaves keys there that begin with "penstock-".
+    /// The cluster file for --store fdb. The benchmark leaves keys there that begin with
+    /// "penstock-".
     #[arg(
         long,
         value_name = "FILE",

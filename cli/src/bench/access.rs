@@ -1,5 +1,5 @@
-//! `penstock bench access`: measures what keys, grants and encryption cost. An open and a protected cluster run side by side, and their
-//! clients alternate in short rounds.
+//! `penstock bench access`: measures what keys, grants and encryption cost. An open and a protected
+//! cluster run side by side, and their clients alternate in short rounds.
 
 use std::time::Duration;
 
@@ -312,7 +312,8 @@ async fn compare(
 }
 
 impl Subject {
-    /// Reads for a while. Returns the reads per second, and the microseconds of processor time for each.
+    /// Reads for a while. Returns the reads per second, and the microseconds of processor time for
+    /// each.
     async fn read(
         &self,
         env: &Env,

@@ -1,4 +1,5 @@
-//! `penstock bench chain`: measures one chain through the client library in this process, without a mount.
+//! `penstock bench chain`: measures one chain through the client library in this process, without a
+//! mount.
 
 use std::path::Path;
 

@@ -1,8 +1,9 @@
 //! Measures loads on one chain with three replicas and compares them with fio.
 //!
 //! Three storage processes use the disk of `--dir`, on this machine. fio uses the same disk in
-//! alternation with them. Before fio starts, the benchmark waits until the storage nodes are idle. fio reads the files
-//! that contain the chunks, and writes to its own file, which was written completely before.
+//! alternation with them. Before fio starts, the benchmark waits until the storage nodes are idle.
+//! fio reads the files that contain the chunks, and writes to its own file, which was written
+//! completely before.
 //!
 //! The benchmarks differ in how a program reaches the chain: see `Access`.
 
@@ -36,7 +37,8 @@ use crate::{
     out,
 };
 
-/// All loads in the order in which they run. Reads come first, so that they find the data as it was first written.
+/// All loads in the order in which they run. Reads come first, so that they find the data as it was
+/// first written.
 const LOADS: [Load; 5] = [
     Load::LargeReads,
     Load::SmallReads,
@@ -44,7 +46,8 @@ const LOADS: [Load; 5] = [
     Load::LargeWrites,
     Load::SmallWrites,
 ];
-/// Each replica may use this many times the size of its data, because old versions are not deleted immediately.
+/// Each replica may use this many times the size of its data, because old versions are not deleted
+/// immediately.
 const SPACE_FACTOR: u64 = 3;
 /// A time limit that no disk reaches when it writes the data once.
 const FILL_LIMIT: Duration = Duration::from_secs(3600);
@@ -75,7 +78,8 @@ pub(super) trait Access {
     /// Reads until the time is over.
     async fn read(&self, operations: Operations) -> Result<Done, Failure>;
 
-    /// Writes until the time is over or everything is written. Each write is durable when it completes.
+    /// Writes until the time is over or everything is written. Each write is durable when it
+    /// completes.
     async fn write(&self, operations: Operations) -> Result<Done, Failure>;
 
     /// Performs the measurements that only this way of access has.
@@ -201,14 +205,15 @@ impl<A: Access> Bench<A> {
     async fn load(&self, load: Load) -> Result<Vec<Row>, Failure> {
         let mut rows = Rows::new(load, &self.args, self.access.goal(load));
         if load == Load::LargeWrites {
-            // From the second time on, chunks are written to slots that were written before. fio also overwrites
-            // existing data.
+            // From the second time on, chunks are written to slots that were written before. fio
+            // also overwrites existing data.
             out::progress("writing the chunks once more");
             self.fill().await?;
         }
         for round in 1..=self.args.rounds {
             out::progress(&format!("{}, round {round}", rows.title()));
-            // The order alternates, because the second one may find data in a cache below a virtual disk.
+            // The order alternates, because the second one may find data in a cache below a virtual
+            // disk.
             let fio_first = round.is_multiple_of(2);
             let mut raw = Vec::new();
             if fio_first {
@@ -315,7 +320,8 @@ impl<A: Access> Bench<A> {
         Ok(used)
     }
 
-    /// Waits until the storage nodes have completed deferred writes, so that fio has the disk for itself.
+    /// Waits until the storage nodes have completed deferred writes, so that fio has the disk for
+    /// itself.
     async fn wait_until_idle(&self) -> Result<(), Failure> {
         let limit = self.env.now() + IDLE_LIMIT;
         let mut before = self.used()?.written_bytes;

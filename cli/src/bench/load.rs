@@ -1,4 +1,5 @@
-//! The loads on a chain: the order in which a file is read or written, and reads and writes through the client library.
+//! The loads on a chain: the order in which a file is read or written, and reads and writes through
+//! the client library.
 
 use std::sync::{
     Arc,
@@ -76,7 +77,8 @@ impl Order {
         }
     }
 
-    /// The offset of the next operation on `length` bytes of a file with this many chunks; `None` at the end.
+    /// The offset of the next operation on `length` bytes of a file with this many chunks; `None`
+    /// at the end.
     pub(crate) fn next(&self, chunks: u32, length: u32, random: &mut Random) -> Option<u64> {
         match self {
             Self::Random => Some(random_offset(chunks, length, random)),

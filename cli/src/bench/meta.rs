@@ -1,7 +1,8 @@
 //! `penstock bench meta`: measures operations on the namespace per second, without a mount.
 //!
 //! Clients in this process use the metadata servers over TCP on the loopback interface. Each
-//! client has its own connection and performs one operation at a time, like a process on another machine.
+//! client has its own connection and performs one operation at a time, like a process on another
+//! machine.
 
 use std::{
     collections::BTreeSet,

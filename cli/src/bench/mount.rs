@@ -1,6 +1,7 @@
 //! `penstock bench mount`: compares a mounted directory with the raw disk.
 //!
-//! Programs use a mount through the kernel, so fio and plain system calls make the load, and no servers are started.
+//! Programs use a mount through the kernel, so fio and plain system calls make the load, and no
+//! servers are started.
 
 use std::{
     fs::{self, File},
@@ -36,7 +37,8 @@ const END_PAUSE: Duration = Duration::from_millis(500);
 /// Writing to this file empties the caches of the kernel. It needs root.
 const DROP_CACHES: &str = "/proc/sys/vm/drop_caches";
 
-/// A load of fio. Names that end with `_cached` go through the page cache. `write_1m` writes a new file.
+/// A load of fio. Names that end with `_cached` go through the page cache. `write_1m` writes a new
+/// file.
 struct Load {
     key: &'static str,
     title: &'static str,

@@ -1,7 +1,7 @@
 //! `penstock bench ring`: measures reads and writes through a ring of a mount.
 //!
-//! The mount is a process of its own, as for users. One thread of this process uses one ring. Small files are also read
-//! through the kernel, for comparison.
+//! The mount is a process of its own, as for users. One thread of this process uses one ring. Small
+//! files are also read through the kernel, for comparison.
 
 mod files;
 mod mounted;

@@ -48,7 +48,8 @@ struct Plan {
     kind: &'static str,
     block_bytes: u32,
     depth: u32,
-    /// For each comparison with fio, the number of writes between two calls of fdatasync; 0 means none.
+    /// For each comparison with fio, the number of writes between two calls of fdatasync; 0 means
+    /// none.
     syncs: &'static [u32],
     what: &'static str,
     replicas: u32,
@@ -105,7 +106,8 @@ fn plan(load: Load) -> Plan {
 }
 
 impl Rows {
-    /// `goal` is for the number of operations per second; for single reads, for the latency that is added to that of fio.
+    /// `goal` is for the number of operations per second; for single reads, for the latency that is
+    /// added to that of fio.
     pub(super) fn new(load: Load, args: &CompareArgs, goal: Option<Goal>) -> Self {
         let plan = plan(load);
         let is_single = load == Load::SingleReads;

@@ -1,4 +1,5 @@
-//! Creates the chains of a new cluster, and waits until each chain of an existing cluster can serve.
+//! Creates the chains of a new cluster, and waits until each chain of an existing cluster can
+//! serve.
 
 use std::path::Path;
 
@@ -17,7 +18,8 @@ use crate::cluster::Cluster;
 /// The only chain table of a development cluster.
 const TABLE: ChainTableId = ChainTableId(1);
 
-/// Creates the chains if there are none, and returns their number in this case. Returns when every chain has a head.
+/// Creates the chains if there are none, and returns their number in this case. Returns when every
+/// chain has a head.
 pub(crate) async fn ensure(
     env: &Env,
     cluster: &Path,
@@ -53,8 +55,8 @@ pub(crate) async fn ensure(
     }
 }
 
-/// Waits until the managers know that a metadata server serves the namespace from the chains. Before
-/// that, `penstock status` reports an error, and a mount is refused and waits for a second.
+/// Waits until the managers know that a metadata server serves the namespace from the chains.
+/// Before that, `penstock status` reports an error, and a mount is refused and waits for a second.
 pub(crate) async fn wait_for_namespace(
     env: &Env,
     cluster: &Path,

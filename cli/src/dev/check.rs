@@ -1,4 +1,5 @@
-//! Checks that the mount works: writes a small file, flushes it to stable storage, reads it and removes it.
+//! Checks that the mount works: writes a small file, flushes it to stable storage, reads it and
+//! removes it.
 
 use std::{
     fs::{self, File},

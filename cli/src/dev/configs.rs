@@ -1,7 +1,8 @@
-//! The configuration files of a development cluster: `cluster.toml`, and a `config.toml` for each service.
+//! The configuration files of a development cluster: `cluster.toml`, and a `config.toml` for each
+//! service.
 //!
-//! They are written only once, so that edits of the user are never overwritten. They contain only values that differ
-//! from the defaults, so that improved defaults of later releases take effect.
+//! They are written only once, so that edits of the user are never overwritten. They contain only
+//! values that differ from the defaults, so that improved defaults of later releases take effect.
 
 use std::{
     fs::OpenOptions,
@@ -61,7 +62,8 @@ pub(crate) fn write_missing(paths: &Paths, state: &State) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Node id and address of each manager. In a protected cluster, the address has the key of the manager.
+/// Node id and address of each manager. In a protected cluster, the address has the key of the
+/// manager.
 fn managers(state: &State, keys: &Keys) -> anyhow::Result<Vec<(u32, String)>> {
     let services = state.services.iter();
     let managers = services.filter(|service| service.kind == ServiceKind::Mgmtd);

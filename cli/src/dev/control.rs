@@ -32,7 +32,8 @@ pub(crate) async fn kill(env: &Env, dir: &Path, name: &str, signal: &str) -> any
     let state = State::require(&paths)?;
     let service = &state.services[state.find(name)?];
     let sent = match &service.process {
-        // As in a crash of the machine. Otherwise the serving process of a mount would end in an orderly way.
+        // As in a crash of the machine. Otherwise the serving process of a mount would end in an
+        // orderly way.
         Some(process) if number == Signal::KILL => process.kill_group()?.then_some(process),
         Some(process) => process.signal(number)?.then_some(process),
         None => None,

@@ -1,5 +1,6 @@
-//! `dev down`: unmounts first, so that all written data is flushed while the servers still run. Then stops all servers.
-//! Leaves neither a mount nor a process. Fails if the mount could not write all data.
+//! `dev down`: unmounts first, so that all written data is flushed while the servers still run.
+//! Then stops all servers. Leaves neither a mount nor a process. Fails if the mount could not write
+//! all data.
 
 use std::{path::PathBuf, time::Duration};
 

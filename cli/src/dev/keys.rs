@@ -1,5 +1,5 @@
-//! The keys of a protected development cluster. Each service has one in the file `key` beside its configuration. The user
-//! has one in `cluster.toml`, with which the user may do everything.
+//! The keys of a protected development cluster. Each service has one in the file `key` beside its
+//! configuration. The user has one in `cluster.toml`, with which the user may do everything.
 
 use std::{
     collections::BTreeMap,

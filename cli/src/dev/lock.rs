@@ -1,5 +1,6 @@
-//! Ensures that only one `dev` command works on a cluster at a time. Two commands that start the same service would
-//! both fail with confusing errors. Uses flock(2), so the kernel releases the lock when the command dies.
+//! Ensures that only one `dev` command works on a cluster at a time. Two commands that start the
+//! same service would both fail with confusing errors. Uses flock(2), so the kernel releases the
+//! lock when the command dies.
 
 use std::fs::{File, OpenOptions};
 

@@ -1,4 +1,5 @@
-//! The mount point of a development cluster: creates it, and removes mounts that a crash left behind.
+//! The mount point of a development cluster: creates it, and removes mounts that a crash left
+//! behind.
 
 use std::{path::Path, time::Duration};
 
@@ -7,11 +8,12 @@ use common::{env::Env, private};
 
 use crate::mount_table;
 
-/// A system call on a mount takes milliseconds. If it takes longer than this, it waits for a dead mount process.
+/// A system call on a mount takes milliseconds. If it takes longer than this, it waits for a dead
+/// mount process.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Prepares the directory `point` for a mount. The mount process of this cluster must not be running, so that a mount
-/// of Penstock at this directory was left by a crash and can be removed.
+/// Prepares the directory `point` for a mount. The mount process of this cluster must not be
+/// running, so that a mount of Penstock at this directory was left by a crash and can be removed.
 pub(crate) async fn prepare(env: &Env, point: &Path) -> anyhow::Result<()> {
     clear_stale(env, point).await?;
     refuse_foreign(point)?;

@@ -1,7 +1,7 @@
 //! Chooses ports for the services of a new cluster, which keep them.
 //!
-//! The ports are below the range that the kernel uses for outgoing connections. Otherwise a connection could use the
-//! port of a service while the service is stopped.
+//! The ports are below the range that the kernel uses for outgoing connections. Otherwise a
+//! connection could use the port of a service while the service is stopped.
 
 use std::{
     io,
@@ -16,7 +16,8 @@ const COUNT: u16 = 13_000;
 /// The maximum number of attempts. It is only reached on a machine without free ports.
 const DRAWS_MAX: u32 = 2_000;
 
-/// Returns `count` free ports of the loopback interface. For a minute, no other new cluster gets them.
+/// Returns `count` free ports of the loopback interface. For a minute, no other new cluster gets
+/// them.
 pub(crate) fn pick(env: &Env, count: usize) -> anyhow::Result<Vec<u16>> {
     let draw = |_| FIRST + u16::try_from(env.random_below(u64::from(COUNT))).unwrap_or_default();
     let free = (0..DRAWS_MAX)
@@ -32,12 +33,12 @@ pub(crate) fn pick(env: &Env, count: usize) -> anyhow::Result<Vec<u16>> {
     Ok(ports)
 }
 
-/// Leaves a closed connection on the port, which the kernel keeps for a minute (`TIME_WAIT`, tcp(7)). Servers set
-/// `SO_REUSEADDR` and can listen there.
+/// Leaves a closed connection on the port, which the kernel keeps for a minute (`TIME_WAIT`,
+/// tcp(7)). Servers set `SO_REUSEADDR` and can listen there.
 ///
 /// # Errors
-/// `AddrInUse` if the port is in use or has such a connection. It may then belong to a service of another cluster that
-/// has not started yet, or has just stopped.
+/// `AddrInUse` if the port is in use or has such a connection. It may then belong to a service of
+/// another cluster that has not started yet, or has just stopped.
 fn reserve(port: u16) -> io::Result<()> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     // Unlike a `TcpListener`, this socket does not set `SO_REUSEADDR`.

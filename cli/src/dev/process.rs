@@ -1,8 +1,8 @@
 //! Identifies processes reliably, so that a signal never reaches the wrong one.
 //!
-//! A process id is not sufficient, because the kernel reuses it. Together with the start time (clock ticks since boot)
-//! and the boot id it is unique. Signals are sent through a pidfd that was opened before the start time was compared,
-//! so that the process cannot change in between.
+//! A process id is not sufficient, because the kernel reuses it. Together with the start time
+//! (clock ticks since boot) and the boot id it is unique. Signals are sent through a pidfd that was
+//! opened before the start time was compared, so that the process cannot change in between.
 
 use std::{
     fs::{self, OpenOptions},
@@ -40,8 +40,9 @@ impl Process {
         let boot = common::data_dir::kernel_boot_id()?;
         let gone = match state {
             'X' => true,
-            // The main thread has ended. Other threads may still be in the kernel, for example in a sync, and hold
-            // files and locks. A listing of /proc/PID/task can miss threads while others end.
+            // The main thread has ended. Other threads may still be in the kernel, for example in a
+            // sync, and hold files and locks. A listing of /proc/PID/task can miss threads while
+            // others end.
             'Z' => threads <= 1,
             _ => false,
         };
@@ -134,8 +135,8 @@ fn owner(pid: u32) -> Option<u32> {
     users.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 
-/// Reads the state, the number of threads and the start time from /proc/PID/stat. The name in parentheses may contain
-/// any characters, so the fields are counted from its end.
+/// Reads the state, the number of threads and the start time from /proc/PID/stat. The name in
+/// parentheses may contain any characters, so the fields are counted from its end.
 fn parse_stat(stat: &str) -> Option<(char, u32, u64)> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace();
@@ -150,16 +151,18 @@ fn parse_stat(stat: &str) -> Option<(char, u32, u64)> {
 pub(crate) enum Lifetime {
     /// It continues after the command has ended.
     Independent,
-    /// The kernel kills it when the command ends, for whatever reason. More precisely, it does so when the thread ends
-    /// that started the process, so the process must be started on the main thread.
+    /// The kernel kills it when the command ends, for whatever reason. More precisely, it does so
+    /// when the thread ends that started the process, so the process must be started on the main
+    /// thread.
     UntilCommandEnds,
 }
 
-/// The variable with which tokio's number of worker threads can be set. A value from the user takes precedence.
+/// The variable with which tokio's number of worker threads can be set. A value from the user takes
+/// precedence.
 const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
 
-/// The number of worker threads for a process that shares this machine with others. `processes` is their total number.
-/// `None` if the user has set a number.
+/// The number of worker threads for a process that shares this machine with others. `processes` is
+/// their total number. `None` if the user has set a number.
 pub(crate) fn share_of_processors(processes: usize) -> Option<usize> {
     if std::env::var_os(THREADS_VARIABLE).is_some() {
         return None;
@@ -168,11 +171,11 @@ pub(crate) fn share_of_processors(processes: usize) -> Option<usize> {
     Some((processors / processes).max(1))
 }
 
-/// Starts this program with `args` in a new session, and appends its standard error to `log`. `threads` is the number
-/// of its worker threads; the default is one per processor.
+/// Starts this program with `args` in a new session, and appends its standard error to `log`.
+/// `threads` is the number of its worker threads; the default is one per processor.
 ///
-/// The caller must keep the returned child while the command runs, so that it can be reaped. Returns no process if it
-/// has already ended; its log explains why.
+/// The caller must keep the returned child while the command runs, so that it can be reaped.
+/// Returns no process if it has already ended; its log explains why.
 pub(crate) fn spawn(
     args: &[&str],
     log: &Path,
@@ -234,7 +237,8 @@ mod tests {
             .collect::<Vec<_>>()
             .join(" ");
         let stat = format!("42 (a) b) (c) S {rest}");
-        // Field 3 is the state, and field 20 the number of threads. Field 22 is the start time, the 19th field after the state.
+        // Field 3 is the state, and field 20 the number of threads. Field 22 is the start time, the
+        // 19th field after the state.
         assert_eq!(parse_stat(&stat), Some(('S', 17, 19)));
         assert_eq!(parse_stat("42 (x"), None);
     }
@@ -248,7 +252,8 @@ mod tests {
             ..me.clone()
         };
         assert!(!earlier.is_running());
-        // CONT has no effect on a running process, so the test is harmless even if the signal were sent.
+        // CONT has no effect on a running process, so the test is harmless even if the signal were
+        // sent.
         assert!(!earlier.signal(Signal::CONT).unwrap());
         let earlier_boot = Process {
             boot: "other".to_owned(),

@@ -38,7 +38,8 @@ const KILL_LIMIT: Duration = Duration::from_secs(30);
 const LOG_LINES: usize = 5;
 const LOG_BYTES_MAX: u64 = 16 * 1024;
 
-/// Node ids are unique over all kinds of nodes. With these offsets they are easy to recognize: node 2 is storage-2.
+/// Node ids are unique over all kinds of nodes. With these offsets they are easy to recognize: node
+/// 2 is storage-2.
 const META_NODES: u32 = 100;
 const MGMTD_NODES: u32 = 200;
 const MOVER_NODES: u32 = 300;
@@ -99,7 +100,8 @@ pub(crate) struct Started {
     _child: Child,
 }
 
-/// Waits for the end of services that were just killed. They would count as running, and would not be started again.
+/// Waits for the end of services that were just killed. They would count as running, and would not
+/// be started again.
 pub(crate) async fn wait_for_killed(env: &Env, state: &State) {
     for process in state.services.iter().filter_map(Service::running) {
         if process.is_killed() {
@@ -108,8 +110,8 @@ pub(crate) async fn wait_for_killed(env: &Env, state: &State) {
     }
 }
 
-/// Prepares the start of the stopped mount. If only its holder was killed, the serving process still writes its data. Until it has ended, it
-/// would answer for the new mount.
+/// Prepares the start of the stopped mount. If only its holder was killed, the serving process
+/// still writes its data. Until it has ended, it would answer for the new mount.
 pub(crate) async fn prepare_mount(env: &Env, mount: &Service) -> anyhow::Result<()> {
     let deadline = env.now() + KILL_LIMIT;
     while !matches!(
@@ -173,8 +175,9 @@ fn is_first_manager(state: &State, index: usize) -> bool {
     services.position(|service| service.kind == ServiceKind::Mgmtd) == Some(index)
 }
 
-/// The storage nodes on one machine share its processors. With one worker thread per processor in each node, small
-/// reads cost a third more processor time, because the worker threads keep waking each other.
+/// The storage nodes on one machine share its processors. With one worker thread per processor in
+/// each node, small reads cost a third more processor time, because the worker threads keep waking
+/// each other.
 fn worker_threads(state: &State, index: usize) -> Option<usize> {
     let kinds = state.services.iter().map(|service| service.kind);
     let nodes = kinds.filter(|kind| *kind == ServiceKind::Storage).count();
@@ -184,8 +187,8 @@ fn worker_threads(state: &State, index: usize) -> Option<usize> {
     process::share_of_processors(nodes)
 }
 
-/// Starts all stopped servers at the same time and waits until each is ready. Reports the progress to `report`, line by
-/// line. The caller must keep the result until the command ends.
+/// Starts all stopped servers at the same time and waits until each is ready. Reports the progress
+/// to `report`, line by line. The caller must keep the result until the command ends.
 pub(crate) async fn start_servers(
     env: &Env,
     paths: &Paths,
@@ -244,8 +247,8 @@ pub(crate) async fn start_servers(
     Ok(started)
 }
 
-/// Waits until a service is ready. Reports the reason if it takes long, and returns an error if the service dies or the
-/// deadline passes.
+/// Waits until a service is ready. Reports the reason if it takes long, and returns an error if the
+/// service dies or the deadline passes.
 pub(crate) async fn wait_ready(
     env: &Env,
     service: &Service,
@@ -323,7 +326,8 @@ pub(crate) async fn end(env: &Env, service: &mut Service, limit: Duration) -> an
         return Ok(());
     };
     if service.kind == ServiceKind::Storage {
-        // No other node remains to take its chains over. A process that is still starting may ignore this signal.
+        // No other node remains to take its chains over. A process that is still starting may
+        // ignore this signal.
         process.signal(Signal::INT)?;
     }
     process.signal(Signal::TERM)?;

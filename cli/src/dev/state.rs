@@ -1,7 +1,7 @@
 //! `dev.json`: the services of a development cluster and their processes.
 //!
-//! The file is replaced atomically (write, sync, rename) after every change. So even if a command is interrupted, the
-//! next one finds every process that was started.
+//! The file is replaced atomically (write, sync, rename) after every change. So even if a command
+//! is interrupted, the next one finds every process that was started.
 
 use std::{
     fs::{self, OpenOptions},
@@ -99,15 +99,15 @@ pub(crate) struct State {
     /// Where the namespace is stored, if it is in FoundationDB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fdb: Option<FdbLocation>,
-    /// Whether the managers have created the cluster. This must happen only once: a manager that loses its directory
-    /// later must not create another cluster.
+    /// Whether the managers have created the cluster. This must happen only once: a manager that
+    /// loses its directory later must not create another cluster.
     pub(crate) bootstrapped: bool,
     /// Managers, metadata servers, storage nodes, the mover, and then the mount.
     pub(crate) services: Vec<Service>,
 }
 
-/// A range of keys in a FoundationDB cluster. It is chosen when this cluster is created; another range would be another
-/// namespace.
+/// A range of keys in a FoundationDB cluster. It is chosen when this cluster is created; another
+/// range would be another namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FdbLocation {
     pub(crate) cluster_file: PathBuf,

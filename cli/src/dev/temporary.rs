@@ -1,5 +1,5 @@
-//! The servers of a temporary cluster for the duration of one command: a manager, storage nodes, and metadata servers
-//! if requested. There is no mount.
+//! The servers of a temporary cluster for the duration of one command: a manager, storage nodes,
+//! and metadata servers if requested. There is no mount.
 //!
 //! The command stops them when it ends. If the command is killed, the kernel kills them.
 
@@ -109,7 +109,8 @@ impl Servers {
         })
     }
 
-    /// Starts the servers and creates the chains. If this fails, `end` still stops the servers that were started.
+    /// Starts the servers and creates the chains. If this fails, `end` still stops the servers that
+    /// were started.
     ///
     /// # Errors
     /// Which server did not become ready, and why.
@@ -122,7 +123,8 @@ impl Servers {
         Ok(())
     }
 
-    /// Ends the metadata servers, and starts them with empty directories. Returns how long the start has taken.
+    /// Ends the metadata servers, and starts them with empty directories. Returns how long the
+    /// start has taken.
     ///
     /// # Errors
     /// When they do not end or start.

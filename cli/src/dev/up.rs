@@ -1,11 +1,15 @@
-//! `dev up`: starts a cluster, for the first time or after a crash or `dev down`, and checks its mount.
+//! `dev up`: starts a cluster, for the first time or after a crash or `dev down`, and checks its
+//! mount.
 //!
-//! 1. Load the parameters of an existing cluster and compare them with the options, or choose those of a new cluster.
-//! 2. Start all stopped servers at the same time. `/healthz` of each server reports when it is ready.
+//! 1. Load the parameters of an existing cluster and compare them with the options, or choose those
+//!    of a new cluster.
+//! 2. Start all stopped servers at the same time. `/healthz` of each server reports when it is
+//!    ready.
 //! 3. Create the chains if there are none.
 //! 4. Remove what a crashed mount left behind, start the mount, and write and read a file.
 //!
-//! After a failure, running services are not stopped, so that the user can examine them. `dev down` stops them.
+//! After a failure, running services are not stopped, so that the user can examine them. `dev down`
+//! stops them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -28,8 +32,8 @@ use crate::{
     mount_table, out,
 };
 
-/// How long the mount may take to write and read one small file. Programs that look up the files of a dead mount can block the directory
-/// until its write leases end (protocol DU2).
+/// How long the mount may take to write and read one small file. Programs that look up the files of
+/// a dead mount can block the directory until its write leases end (protocol DU2).
 const CHECK_LIMIT: Duration = types::lease::SILENCE_LIMIT.saturating_add(Duration::from_secs(15));
 
 /// Runs the command.
@@ -142,7 +146,8 @@ fn load_or_plan(env: &Env, args: &DevUpArgs, paths: &Paths) -> anyhow::Result<St
     Ok(state)
 }
 
-/// Returns an error if the directory contains other files, because it was probably chosen by mistake.
+/// Returns an error if the directory contains other files, because it was probably chosen by
+/// mistake.
 fn refuse_foreign(paths: &Paths) -> anyhow::Result<()> {
     let entries = std::fs::read_dir(paths.root())
         .with_context(|| format!("cannot list {}", paths.root().display()))?;

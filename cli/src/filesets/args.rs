@@ -47,7 +47,8 @@ pub(super) enum SnapshotVerb {
         #[arg(required = true)]
         names: Vec<OsString>,
     },
-    /// Have snapshots taken regularly, and old ones removed. Without options, this ends the schedule.
+    /// Have snapshots taken regularly, and old ones removed. Without options, this ends the
+    /// schedule.
     Schedule {
         /// The directory. It becomes a fileset if it is none.
         directory: PathBuf,
@@ -70,7 +71,8 @@ pub(super) enum SnapshotVerb {
         /// Compare it with this snapshot instead of the present.
         to: Option<OsString>,
     },
-    /// Give a file or directory the content that it has in a snapshot. Takes another snapshot first.
+    /// Give a file or directory the content that it has in a snapshot. Takes another snapshot
+    /// first.
     Restore {
         /// What is restored. It need not exist any more.
         path: PathBuf,
@@ -131,7 +133,8 @@ pub(crate) struct TrashArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TrashVerb {
-    /// List what was removed below a directory. Give the path of a removed directory to see its content.
+    /// List what was removed below a directory. Give the path of a removed directory to see its
+    /// content.
     List {
         /// The directory.
         #[arg(default_value = ".")]
@@ -141,7 +144,8 @@ pub(super) enum TrashVerb {
     Restore {
         /// A file or directory that was removed, or a directory that has lost some.
         path: PathBuf,
-        /// Restore what was removed within this time [default: from an hour before the path was removed, or the last hour].
+        /// Restore what was removed within this time [default: from an hour before the path was
+        /// removed, or the last hour].
         #[arg(long, value_name = "TIME", value_parser = units::parse_time)]
         since: Option<u64>,
     },
@@ -179,8 +183,9 @@ pub(super) enum FilesetVerb {
         /// Keep removed files for this time, like 3d, or `off`. Only root can change this.
         #[arg(long, value_name = "TIME", value_parser = parse_trash)]
         trash: Option<u64>,
-        /// Convert its files to this chain table in the background: a coded one, or one with replicas to turn them back. With `off`,
-        /// they stay as they are. Only root can change this.
+        /// Convert its files to this chain table in the background: a coded one, or one with
+        /// replicas to turn them back. With `off`, they stay as they are. Only root can change
+        /// this.
         #[arg(long, value_name = "ID", value_parser = parse_table)]
         table: Option<Table>,
         /// Convert a file when it has been unchanged for this time [default: 1h].

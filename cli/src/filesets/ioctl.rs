@@ -58,7 +58,8 @@ fn ask(directory: &Path, request: &FilesetRequest) -> Result<Vec<u8>, Status> {
     start
         .ok_or_else(|| failed(Errno::NAMETOOLONG))?
         .copy_from_slice(&encoded);
-    // SAFETY: FUSE reads and writes as many bytes as the command says, which is the size of the argument. All their values are valid.
+    // SAFETY: FUSE reads and writes as many bytes as the command says, which is the size of the
+    // argument. All their values are valid.
     unsafe { ioctl::ioctl(&opened, Updater::<COMMAND, Argument>::new(&mut argument)) }
         .map_err(failed)?;
     codec::split_body(&argument)

@@ -1,4 +1,5 @@
-//! The three ways in which a manager gets its directory: it creates a cluster, joins one, or is recovered.
+//! The three ways in which a manager gets its directory: it creates a cluster, joins one, or is
+//! recovered.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -29,8 +30,8 @@ const COPY_LIMIT: Duration = Duration::from_secs(60);
 /// The pause before it asks again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Creates the directory of the first manager of a new cluster, and the cluster file of its first operator. Does nothing
-/// later.
+/// Creates the directory of the first manager of a new cluster, and the cluster file of its first
+/// operator. Does nothing later.
 pub(crate) fn found(args: &MgmtdArgs) -> anyhow::Result<()> {
     let serve = &args.serve;
     let Some(dir) = serve.data.as_ref().filter(|dir| !dir.join(CONFIG).exists()) else {
@@ -97,7 +98,8 @@ pub(crate) fn found(args: &MgmtdArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the cluster file of the first operator. If an earlier attempt has written it, its key stays.
+/// Writes the cluster file of the first operator. If an earlier attempt has written it, its key
+/// stays.
 fn make_operator(operator: &Path, address: &str) -> anyhow::Result<SecretKey> {
     let admin = if operator.exists() {
         ClusterConfig::load(operator)?.key.0
@@ -114,7 +116,8 @@ fn make_operator(operator: &Path, address: &str) -> anyhow::Result<SecretKey> {
     Ok(admin)
 }
 
-/// Whether this start is to create the cluster. That is true only once, so a manager that loses its data never creates another one.
+/// Whether this start is to create the cluster. That is true only once, so a manager that loses its
+/// data never creates another one.
 pub(crate) fn take_order_to_found(dir: &Path) -> bool {
     let file = dir.join(FOUNDING);
     fs::remove_file(&file)
@@ -145,7 +148,8 @@ pub(super) async fn begin_joining(
         .collect())
 }
 
-/// If this manager has used an invitation, asks the leader in the background to add it to the group, until that has happened.
+/// If this manager has used an invitation, asks the leader in the background to add it to the
+/// group, until that has happened.
 pub(crate) fn enter_group(env: &Env, dir: &Path, config: &MgmtdConfig) -> anyhow::Result<()> {
     let (marker, mut others) = (dir.join(JOINING), config.members.clone());
     let (true, Some(address)) = (marker.exists(), others.remove(&config.node_id.to_string()))
@@ -167,7 +171,8 @@ pub(crate) fn enter_group(env: &Env, dir: &Path, config: &MgmtdConfig) -> anyhow
             tracing::warn!(%status, "this manager is not a member of the group yet; asking again");
             clock.sleep(PAUSE).await;
         }
-        // The log has the others from now on, and the addresses in the file would take precedence over later ones.
+        // The log has the others from now on, and the addresses in the file would take precedence
+        // over later ones.
         let forgotten = common::config::edit(&marker.with_file_name(CONFIG), |document| {
             if let Some(members) = document.get_mut("members").and_then(|it| it.as_table_mut()) {
                 members.retain(|member, _| member == id.to_string());

@@ -1,4 +1,5 @@
-//! Stores the options of a server in its configuration, so that they apply at every start and a service file needs none.
+//! Stores the options of a server in its configuration, so that they apply at every start and a
+//! service file needs none.
 
 use std::{fs, io::ErrorKind, net::TcpListener, path::Path};
 

@@ -1,11 +1,13 @@
 //! The holder: a small process that keeps a mount alive when the process that serves it dies.
 //!
-//! The holder starts the serving process (`--serve`) and keeps copies of its descriptors: the device of the mount, and the
-//! memory in which it notes what the next process must know (`handover`). If the serving process dies, the holder starts another
-//! one and passes them on. Programs that use the mount wait meanwhile, and notice nothing else.
+//! The holder starts the serving process (`--serve`) and keeps copies of its descriptors: the
+//! device of the mount, and the memory in which it notes what the next process must know
+//! (`handover`). If the serving process dies, the holder starts another one and passes them on.
+//! Programs that use the mount wait meanwhile, and notice nothing else.
 //!
-//! The holder itself does very little, so there is little that can fail. If it is killed, the serving process gets SIGTERM,
-//! writes its data, and ends the mount (protocol DU12). With other holders (`shared`), it gets SIGKILL, and they continue.
+//! The holder itself does very little, so there is little that can fail. If it is killed, the
+//! serving process gets SIGTERM, writes its data, and ends the mount (protocol DU12). With other
+//! holders (`shared`), it gets SIGKILL, and they continue.
 
 use std::{
     ffi::OsStr,
@@ -50,7 +52,8 @@ use crate::{
     mount_table,
 };
 
-/// How often the holder looks whether the serving process is dying. Usually the kernel tells it earlier.
+/// How often the holder looks whether the serving process is dying. Usually the kernel tells it
+/// earlier.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How often the holder looks whether a process has ended that it has killed.
 const KILL_TIME: Duration = Duration::from_millis(1);
@@ -137,7 +140,8 @@ pub(super) struct MountHolder<'a> {
     cluster: &'a Path,
     pub(super) point: PathBuf,
     program: Program,
-    /// While a new program has not shown that it works: the one before, and who waits for the answer.
+    /// While a new program has not shown that it works: the one before, and who waits for the
+    /// answer.
     trial: Option<(Program, Channel)>,
     pub(super) kept: Kept,
     /// The number of the mount's device, once it is mounted.
@@ -162,7 +166,8 @@ impl<'a> MountHolder<'a> {
         }
         let point = std::path::absolute(&args.dir)
             .with_context(|| format!("cannot use the mount point {}", args.dir.display()))?;
-        // Later, the path cannot be resolved without the serving process. With other holders, that may be so now.
+        // Later, the path cannot be resolved without the serving process. With other holders, that
+        // may be so now.
         let resolved = match args.holders {
             Some(_) => mount_table::absolute(&point),
             None => std::fs::canonicalize(&point),
@@ -187,7 +192,8 @@ impl<'a> MountHolder<'a> {
         })
     }
 
-    /// Mounts or continues the mount, and keeps it until it is unmounted, this process is asked to end, or another holder wants it.
+    /// Mounts or continues the mount, and keeps it until it is unmounted, this process is asked to
+    /// end, or another holder wants it.
     pub(super) async fn run(&mut self, leading: Option<Leading>) -> anyhow::Result<Outcome> {
         self.leading = leading;
         self.device = self.mounted_device().filter(|_| self.is_mounted());
@@ -374,7 +380,8 @@ impl<'a> MountHolder<'a> {
         self.env.blocking(move || lead.has_followers()).await
     }
 
-    /// Whether this process can end without unmounting. The other holders may end too, so the buffers are written first (protocol KU15).
+    /// Whether this process can end without unmounting. The other holders may end too, so the
+    /// buffers are written first (protocol KU15).
     async fn can_leave(&self, serving: &Serving) -> bool {
         let until = self.env.now() + FOLLOWER_LIMIT;
         while !self.has_followers().await {
@@ -525,7 +532,8 @@ struct Serving {
 }
 
 impl Serving {
-    /// Must be called on the main thread: the kernel signals the process when the thread ends that has started it.
+    /// Must be called on the main thread: the kernel signals the process when the thread ends that
+    /// has started it.
     fn start(env: &Env, mut command: Command, kept: &Kept) -> anyhow::Result<Self> {
         let (own, its) = Channel::pair().context("make a socket")?;
         command.stdin(Stdio::from(OwnedFd::from(its)));

@@ -1,7 +1,8 @@
 //! The key of a mount with several holders (protocol KU14).
 //!
-//! Kubernetes replaces the cluster file when its Secret changes. But the id of a client belongs to its key (protocol AU9), so all serving
-//! processes of a mount use the key of the first one. The holders keep it as a file in memory.
+//! Kubernetes replaces the cluster file when its Secret changes. But the id of a client belongs to
+//! its key (protocol AU9), so all serving processes of a mount use the key of the first one. The
+//! holders keep it as a file in memory.
 
 use std::{
     fs::File,

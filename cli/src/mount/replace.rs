@@ -1,7 +1,9 @@
-//! `penstock mount --replace`: another version of this program takes over a mount while programs use it.
+//! `penstock mount --replace`: another version of this program takes over a mount while programs
+//! use it.
 //!
-//! The command sends its own file to the holder of the mount, at a socket whose name contains the device of the mount. The
-//! holder ends the serving process and starts the new program, as after a crash.
+//! The command sends its own file to the holder of the mount, at a socket whose name contains the
+//! device of the mount. The holder ends the serving process and starts the new program, as after a
+//! crash.
 
 use std::{
     fs::File,

@@ -28,18 +28,20 @@ use crate::{
     out,
 };
 
-/// The names under which the holder keeps descriptors: the devices of the mount, the memory of the handover, and the files of
-/// buffers with their numbers.
+/// The names under which the holder keeps descriptors: the devices of the mount, the memory of the
+/// handover, and the files of buffers with their numbers.
 pub(crate) const DEVICES: &str = "devices";
 const MEMORY: &str = "memory";
 const BUFFERS: &str = "buffers ";
 
 /// The exit code of a process that has ended the mount, and could not write all data.
 pub(super) const DATA_LOST: u8 = 3;
-/// The exit code of a process that cannot continue, because the key of the mount was removed, while its cluster file has a new one.
+/// The exit code of a process that cannot continue, because the key of the mount was removed, while
+/// its cluster file has a new one.
 pub(super) const KEY_REPLACED: u8 = 4;
 
-/// How long a new process tries to listen at the address of the previous one, which may not have ended completely.
+/// How long a new process tries to listen at the address of the previous one, which may not have
+/// ended completely.
 const LISTEN_LIMIT: Duration = Duration::from_secs(60);
 const LISTEN_AGAIN: Duration = Duration::from_millis(200);
 
@@ -116,8 +118,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Completes when this process is to unmount. All processes of a container can get SIGTERM at once, so with several holders, only its own
-/// holder gives this order.
+/// Completes when this process is to unmount. All processes of a container can get SIGTERM at once,
+/// so with several holders, only its own holder gives this order.
 fn order_to_end(args: &MountArgs) -> BoxFuture<'static, io::Result<()>> {
     // Also if it is dropped, these signals do not kill the process any more.
     let termination = shutdown::termination();

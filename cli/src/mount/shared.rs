@@ -1,7 +1,9 @@
-//! `penstock mount --holders DIR`: one mount that holders in several containers keep for each other (protocol KU14 to KU17).
+//! `penstock mount --holders DIR`: one mount that holders in several containers keep for each other
+//! (protocol KU14 to KU17).
 //!
-//! A new holder asks the one that serves for the lock, until it has had it. Afterwards it only takes the lock when that is free. So the
-//! previous holder continues if the new one fails, and until then it keeps a copy.
+//! A new holder asks the one that serves for the lock, until it has had it. Afterwards it only
+//! takes the lock when that is free. So the previous holder continues if the new one fails, and
+//! until then it keeps a copy.
 
 use std::{convert::Infallible, fs::File, path::Path, sync::Arc, time::Duration};
 
@@ -21,7 +23,8 @@ use super::{
 };
 use crate::{cluster, error, mount_table};
 
-/// How often a holder tries the lock. Programs wait for this long after the end of the previous holder.
+/// How often a holder tries the lock. Programs wait for this long after the end of the previous
+/// holder.
 const TRY_EVERY: Duration = Duration::from_millis(10);
 /// How often it looks again if it cannot continue the mount.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -49,7 +52,8 @@ struct Standby<'a> {
     logged: String,
 }
 
-/// Serves the mount whenever it has the lock, until this process is asked to end or the mount has ended.
+/// Serves the mount whenever it has the lock, until this process is asked to end or the mount has
+/// ended.
 pub(super) async fn run(
     env: &Env,
     holder: &mut MountHolder<'_>,
@@ -100,7 +104,8 @@ pub(super) async fn run(
 }
 
 impl Standby<'_> {
-    /// Waits for the lock, and for the end of the previous serving process. Also returns whether it has asked another holder for it.
+    /// Waits for the lock, and for the end of the previous serving process. Also returns whether it
+    /// has asked another holder for it.
     async fn until_leading(&mut self, wishes: Wishes) -> anyhow::Result<(Arc<Lead>, bool)> {
         let (mut asked, mut drained) = (None, None);
         let lead = loop {
@@ -147,7 +152,8 @@ impl Standby<'_> {
         Ok((lead, asked.is_some()))
     }
 
-    /// Tries the cluster file. Programs must not wait for a version or a key that cannot even connect.
+    /// Tries the cluster file. Programs must not wait for a version or a key that cannot even
+    /// connect.
     async fn connect(&self) -> anyhow::Result<()> {
         let (client, end) = cluster::connect(self.env, self.cluster).await?;
         client.end_session().await;
@@ -155,7 +161,8 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// While this holder leads: lets it mount anew for a new key, and logs if the mount is not at its directory.
+    /// While this holder leads: lets it mount anew for a new key, and logs if the mount is not at
+    /// its directory.
     async fn watch(&mut self, wishes: Wishes) -> Infallible {
         let mut drained = None;
         loop {
@@ -207,7 +214,8 @@ impl Standby<'_> {
         Ok(true)
     }
 
-    /// Whether the mount can end without harm. Then nothing is published until `drained` is closed. Logs the `reason` while volumes are.
+    /// Whether the mount can end without harm. Then nothing is published until `drained` is closed.
+    /// Logs the `reason` while volumes are.
     async fn is_drained(
         &mut self,
         drained: &mut Option<File>,
@@ -225,7 +233,8 @@ impl Standby<'_> {
         Ok(drained.is_some())
     }
 
-    /// Whether nothing is published, and the serving process has written all data. An unmount would give that up after a minute.
+    /// Whether nothing is published, and the serving process has written all data. An unmount would
+    /// give that up after a minute.
     async fn is_idle(&mut self, reason: &str) -> anyhow::Result<bool> {
         if mount_table::is_bound_elsewhere(self.point)? {
             self.log(reason);
@@ -243,13 +252,15 @@ impl Standby<'_> {
         Ok(is_written)
     }
 
-    /// Removes a mount whose holders have all ended. Killed processes that wait for it may still keep it open.
+    /// Removes a mount whose holders have all ended. Killed processes that wait for it may still
+    /// keep it open.
     async fn remove_lost_mount(&self) -> anyhow::Result<()> {
         self.kept.clear();
         if !mount_table::mounted_at(self.point)?.is_some_and(|it| it.is_penstock()) {
             return Ok(());
         }
-        // One that answers belongs to other processes. Then the serving process says that the directory is busy.
+        // One that answers belongs to other processes. Then the serving process says that the
+        // directory is busy.
         let point = self.point.to_owned();
         let asked = self.env.blocking(move || rustix::fs::statfs(&point));
         if matches!(

@@ -1,8 +1,10 @@
-//! Commands that wait until a mount has written its data (protocol DU11): `penstock umount` and `dev down`.
+//! Commands that wait until a mount has written its data (protocol DU11): `penstock umount` and
+//! `dev down`.
 //!
-//! The kernel ends umount(2) without asking the mount. So these commands ask the serving process, at a socket whose name contains the
-//! device of the mount. Each byte that a command sends is a question. Each answer is a line of JSON with the files that are not written. The
-//! process also sends an empty answer as its greeting, and a last answer when it ends.
+//! The kernel ends umount(2) without asking the mount. So these commands ask the serving process,
+//! at a socket whose name contains the device of the mount. Each byte that a command sends is a
+//! question. Each answer is a line of JSON with the files that are not written. The process also
+//! sends an empty answer as its greeting, and a last answer when it ends.
 
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},
@@ -70,7 +72,8 @@ pub(super) async fn answer_until(
     Ok(unwritten)
 }
 
-/// Waits for a command of root or of the user who has mounted. Other users must not learn the names of files.
+/// Waits for a command of root or of the user who has mounted. Other users must not learn the names
+/// of files.
 async fn accept(env: &Env, mount: &Mount, listener: &mut Option<UnixListener>) -> UnixStream {
     loop {
         if listener.is_none() {

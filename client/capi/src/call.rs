@@ -11,7 +11,8 @@ use ring::Errno;
 
 use crate::layout::MOUNT_POINT_LENGTH;
 
-/// Performs a call. A panic, which is a bug in this library, becomes EIO. The panic hook has printed it before.
+/// Performs a call. A panic, which is a bug in this library, becomes EIO. The panic hook has
+/// printed it before.
 pub(crate) fn result<T>(work: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
     // The state behind locks stays usable: each change of it is a single insertion or removal.
     catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(Errno::IO))
@@ -59,7 +60,8 @@ pub(crate) fn stored(mount_point: &Path) -> Result<[c_char; MOUNT_POINT_LENGTH],
 /// The descriptor in an argument.
 ///
 /// # Safety
-/// No other thread may close the descriptor while the result is used. If it is not open, the kernel returns an error.
+/// No other thread may close the descriptor while the result is used. If it is not open, the kernel
+/// returns an error.
 pub(crate) unsafe fn descriptor<'a>(fd: c_int) -> Result<BorrowedFd<'a>, Errno> {
     if fd < 0 {
         return Err(Errno::BADF);

@@ -84,8 +84,8 @@ fn register(descriptor: BorrowedFd<'_>) -> Result<OpenFile, Errno> {
     })
 }
 
-/// The file that was registered with this number. A child process registers the files of its parent again when it first
-/// uses them.
+/// The file that was registered with this number. A child process registers the files of its parent
+/// again when it first uses them.
 pub(crate) fn registered(fd: c_int) -> Result<Arc<File>, Errno> {
     let fd = number(fd)?;
     let identity = {
@@ -96,7 +96,8 @@ pub(crate) fn registered(fd: c_int) -> Result<Arc<File>, Errno> {
         }
         known.object.identity
     };
-    // SAFETY: the program must not close a registered file, and if it has, the kernel returns an error.
+    // SAFETY: the program must not close a registered file, and if it has, the kernel returns an
+    // error.
     let again = register(unsafe { call::descriptor(fd) }?)?;
     // The descriptor may have been closed since the fork, and then belong to another file.
     if again.identity != identity {

@@ -16,8 +16,8 @@ use crate::{
     tables::{self, Owned, TABLES, new_handle},
 };
 
-/// The size of a ring without entries, and of each entry. The mount process allocates the memory, so these only have to
-/// fit together in `hf3fs_ior_size` and `hf3fs_iorwrap`.
+/// The size of a ring without entries, and of each entry. The mount process allocates the memory,
+/// so these only have to fit together in `hf3fs_ior_size` and `hf3fs_iorwrap`.
 const HEADER_BYTES: usize = 256;
 const ENTRY_BYTES: usize = 80;
 
@@ -57,7 +57,8 @@ impl Arguments {
 /// Creates a ring.
 ///
 /// # Safety
-/// `ior` must be null or point to a struct. `mount_point` must be null or a string that ends with a null byte.
+/// `ior` must be null or point to a struct. `mount_point` must be null or a string that ends with a
+/// null byte.
 unsafe fn create(ior: *mut Ior, mount_point: *const c_char, arguments: &Arguments) -> c_int {
     call::status(|| {
         if ior.is_null() {
@@ -103,7 +104,8 @@ extern "C" fn hf3fs_ior_size(entries: c_int) -> usize {
 /// Creates a ring.
 ///
 /// # Safety
-/// `ior` must be null or point to a struct. The mount point must be null or a string that ends with a null byte.
+/// `ior` must be null or point to a struct. The mount point must be null or a string that ends with
+/// a null byte.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn hf3fs_iorcreate(
     ior: *mut Ior,

@@ -18,7 +18,8 @@ use crate::{
 /// Creates memory with `make` and describes it in `iov`.
 ///
 /// # Safety
-/// `iov` must be null or point to a struct. `mount_point` must be null or a string that ends with a null byte.
+/// `iov` must be null or point to a struct. `mount_point` must be null or a string that ends with a
+/// null byte.
 unsafe fn create(
     iov: *mut Iov,
     mount_point: *const c_char,
@@ -54,7 +55,8 @@ unsafe fn create(
 /// Allocates shared memory.
 ///
 /// # Safety
-/// `iov` must be null or point to a struct. The mount point must be null or a string that ends with a null byte.
+/// `iov` must be null or point to a struct. The mount point must be null or a string that ends with
+/// a null byte.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn hf3fs_iovcreate(
     iov: *mut Iov,

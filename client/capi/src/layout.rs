@@ -1,4 +1,5 @@
-//! The structs of `include/hf3fs_usrbio.h`. Programs were compiled with their sizes and offsets, so these never change.
+//! The structs of `include/hf3fs_usrbio.h`. Programs were compiled with their sizes and offsets, so
+//! these never change.
 
 use std::{
     ffi::{c_char, c_int, c_void},

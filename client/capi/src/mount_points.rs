@@ -12,7 +12,8 @@ use crate::call;
 /// Finds the mount point above a path.
 ///
 /// # Safety
-/// `path` must be null or a string that ends with a null byte. `hf3fs_mount_point` must have `size` bytes.
+/// `path` must be null or a string that ends with a null byte. `hf3fs_mount_point` must have `size`
+/// bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn hf3fs_extract_mount_point(
     hf3fs_mount_point: *mut c_char,

@@ -15,7 +15,8 @@ use ring::{Completion, Direction, Errno, File, Io, Memory, Ring, RingOptions, Se
 
 use crate::{layout::Cqe, lock::Lock};
 
-/// The number of wrapped memories that a ring remembers. Programs use few, but can register new ones all the time.
+/// The number of wrapped memories that a ring remembers. Programs use few, but can register new
+/// ones all the time.
 const WRAPPED_MAX: usize = 64;
 
 /// A pointer that this library only stores for the program.
@@ -49,8 +50,9 @@ pub(crate) struct Bytes {
 pub(crate) struct OpenRing {
     session: Session,
     ring: Ring,
-    /// For each id, the requests whose results the program does not have yet, in the order in which they were prepared.
-    /// There can be several: `Ring::wait` makes an id free before it returns the result.
+    /// For each id, the requests whose results the program does not have yet, in the order in which
+    /// they were prepared. There can be several: `Ring::wait` makes an id free before it returns
+    /// the result.
     used: Lock<Box<[VecDeque<Used>]>>,
     /// The number of requests in `used`.
     in_progress: AtomicUsize,
@@ -81,8 +83,8 @@ impl OpenRing {
         self.ring.direction()
     }
 
-    /// Memory that the program has registered and mapped itself. The connection to the mount process keeps it until the
-    /// ring is destroyed, so that not every request has to ask for it.
+    /// Memory that the program has registered and mapped itself. The connection to the mount
+    /// process keeps it until the ring is destroyed, so that not every request has to ask for it.
     pub(crate) fn wrapped(&self, base: NonNull<u8>, id: [u8; 16], size: usize) -> Arc<Memory> {
         let mut wrapped = self.wrapped.write();
         if let Some(known) = wrapped.get(&id)
@@ -94,7 +96,8 @@ impl OpenRing {
             // Requests in progress have references of their own.
             wrapped.clear();
         }
-        // What was at these addresses before is not mapped any more, so the mount process need not keep it.
+        // What was at these addresses before is not mapped any more, so the mount process need not
+        // keep it.
         let start = base.as_ptr().addr();
         let end = start.saturating_add(size);
         wrapped.retain(|_, known| {
@@ -114,11 +117,13 @@ impl OpenRing {
         file_offset: u64,
         userdata: Userdata,
     ) -> Result<u32, Errno> {
-        // Without the lock: many programs repeat the call until it succeeds, and another thread needs the lock for that.
+        // Without the lock: many programs repeat the call until it succeeds, and another thread
+        // needs the lock for that.
         if self.in_progress.load(Ordering::Relaxed) >= self.entries() as usize {
             return Err(Errno::AGAIN);
         }
-        // Another thread can get the result before `prepare` returns here. It then waits for this lock.
+        // Another thread can get the result before `prepare` returns here. It then waits for this
+        // lock.
         let mut used = self.used.write();
         let id = self.ring.prepare(&Io {
             memory: &bytes.memory,

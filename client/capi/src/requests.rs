@@ -18,8 +18,8 @@ use crate::{
 /// Prepares a request.
 ///
 /// # Safety
-/// `ior` and `iov` must be null or point to structs. Nothing else may use the range of the memory until the result was
-/// fetched.
+/// `ior` and `iov` must be null or point to structs. Nothing else may use the range of the memory
+/// until the result was fetched.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn hf3fs_prep_io(
     ior: *const Ior,
@@ -74,7 +74,8 @@ unsafe extern "C" fn hf3fs_submit_ios(ior: *const Ior) -> c_int {
 /// Fetches results.
 ///
 /// # Safety
-/// `ior` and `abs_timeout` must be null or point to structs. `cqes` must be null or have `cqec` elements.
+/// `ior` and `abs_timeout` must be null or point to structs. `cqes` must be null or have `cqec`
+/// elements.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn hf3fs_wait_for_ios(
     ior: *const Ior,

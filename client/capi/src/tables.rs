@@ -1,7 +1,7 @@
 //! The rings, memories and files of this process, by the numbers that the program has.
 //!
-//! After fork(2), the child process has a copy of the tables. It can use the memory of its parent. It registers inherited
-//! files again (`files`), and cannot use inherited rings.
+//! After fork(2), the child process has a copy of the tables. It can use the memory of its parent.
+//! It registers inherited files again (`files`), and cannot use inherited rings.
 
 use std::{
     cell::Cell,
@@ -66,7 +66,8 @@ pub(crate) static TABLES: Lock<Tables> = Lock::new(Tables {
 /// How often the ancestors of this process were forked.
 static GENERATION: AtomicU32 = AtomicU32::new(0);
 
-/// The next handle. No address of a process and no usual content of uninitialized memory looks like this.
+/// The next handle. No address of a process and no usual content of uninitialized memory looks like
+/// this.
 static NEXT_HANDLE: AtomicUsize = AtomicUsize::new(0x7065_6e73_0000_0001);
 
 /// A number for a new object, in the form in which the structs contain it. No number is used twice.
@@ -92,8 +93,8 @@ pub(crate) fn memory(handle: *const c_void) -> Result<Arc<Memory>, Errno> {
 }
 
 thread_local! {
-    /// The lock of the tables while this thread forks. Otherwise another thread, which the child does not have, might hold
-    /// the lock in the child forever.
+    /// The lock of the tables while this thread forks. Otherwise another thread, which the child
+    /// does not have, might hold the lock in the child forever.
     static FORKING: Cell<Option<Writing<'static, Tables>>> = const { Cell::new(None) };
 }
 
@@ -112,7 +113,8 @@ extern "C" fn after_fork_in_child() {
 }
 
 extern "C" fn watch_forks() {
-    // SAFETY: the functions can be called at any time. If this fails for lack of memory, the program soon fails as well.
+    // SAFETY: the functions can be called at any time. If this fails for lack of memory, the
+    // program soon fails as well.
     unsafe {
         libc::pthread_atfork(
             Some(before_fork),

@@ -1,4 +1,5 @@
-//! Works with files of a running cluster, without a mount: creates, writes, renames, lists and reads a file.
+//! Works with files of a running cluster, without a mount: creates, writes, renames, lists and
+//! reads a file.
 //!
 //! `cargo run -p penstock-files --example files -- cluster.toml`
 #![allow(clippy::print_stdout, reason = "this is what the program is for")]

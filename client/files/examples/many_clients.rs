@@ -1,10 +1,12 @@
-//! Measures what many clients cost the metadata server: each of them lists the same directory, with attributes, and has leases on all of it.
-//! Then one client creates a file in this directory, and all others are told first (protocol LE2).
+//! Measures what many clients cost the metadata server: each of them lists the same directory, with
+//! attributes, and has leases on all of it. Then one client creates a file in this directory, and
+//! all others are told first (protocol LE2).
 //!
 //! `cargo run --release -p penstock-files --example many_clients -- cluster.toml [CLIENTS] [FILES]`
 //!
-//! The clients are independent of each other, but run in this process. Compare the memory of the metadata server (`ps -o rss`) before and
-//! after. Remove the directory `many-clients` afterwards with `penstock admin file remove-tree`.
+//! The clients are independent of each other, but run in this process. Compare the memory of the
+//! metadata server (`ps -o rss`) before and after. Remove the directory `many-clients` afterwards
+//! with `penstock admin file remove-tree`.
 #![allow(clippy::print_stdout, reason = "this is what the program is for")]
 
 use std::{env::args, error::Error, path::Path, time::Duration};

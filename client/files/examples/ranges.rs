@@ -1,4 +1,5 @@
-//! Reads many small ranges of several files with one call: the first 16 bytes of each MiB, in hexadecimal.
+//! Reads many small ranges of several files with one call: the first 16 bytes of each MiB, in
+//! hexadecimal.
 //!
 //! `cargo run -p penstock-files --example ranges -- cluster.toml /samples/1 /samples/2`
 #![allow(clippy::print_stdout, reason = "this is what the program is for")]

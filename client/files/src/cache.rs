@@ -1,9 +1,12 @@
-//! What this client knows of names and attributes, and for how long it may use that without asking (protocol LE1 to LE11).
+//! What this client knows of names and attributes, and for how long it may use that without asking
+//! (protocol LE1 to LE11).
 //!
-//! Each reply of a metadata server is stored here with the time of its request (`Since`), and `MetaLeases` say whether it is still valid. The mount,
-//! the Python package and the simulation all use this cache, and keep no attributes of their own.
+//! Each reply of a metadata server is stored here with the time of its request (`Since`), and
+//! `MetaLeases` say whether it is still valid. The mount, the Python package and the simulation all
+//! use this cache, and keep no attributes of their own.
 //!
-//! **Only replies are stored.** Attributes that include unreported writes are computed from them (`inode`).
+//! **Only replies are stored.** Attributes that include unreported writes are computed from them
+//! (`inode`).
 //!
 //! Locks, taken in this order: the table of inodes, the state of a file, the leases.
 
@@ -34,7 +37,8 @@ pub use self::{
     tenant::{Scope, Tenant},
 };
 
-/// An inode that is neither open nor pinned is dropped after so many others were added. About 4 MB, or more with ACLs.
+/// An inode that is neither open nor pinned is dropped after so many others were added. About 4 MB,
+/// or more with ACLs.
 const UNUSED_MAX: usize = 8192;
 
 /// The names and attributes that this client knows, each with the time at which it was asked for.
@@ -171,7 +175,8 @@ impl Cache {
         table.drop_unused(inode);
     }
 
-    /// Asks a question about the last attributes that a server has sent, valid or not, and about the time of their request.
+    /// Asks a question about the last attributes that a server has sent, valid or not, and about
+    /// the time of their request.
     pub fn last_known<T>(
         &self,
         inode: InodeId,
@@ -189,7 +194,8 @@ impl Cache {
         Tenant { user, scope }
     }
 
-    /// The same as `last_known` if the attributes are valid. They do not include the writes of this client that are not reported.
+    /// The same as `last_known` if the attributes are valid. They do not include the writes of this
+    /// client that are not reported.
     pub fn valid<T>(&self, inode: InodeId, question: impl FnOnce(&Inode, Since) -> T) -> Option<T> {
         self.last_known(inode, |known, since| {
             let since = since.filter(|it| !self.leases.left(&Fact::Inode(inode), *it).is_zero())?;
@@ -210,7 +216,8 @@ impl Cache {
 
     /// How long a cache above this one may use attributes that are known since then.
     pub fn validity(&self, inode: InodeId, since: Since) -> Duration {
-        // After a change, the kernel drops the attributes, and then it could get this answer and keep it.
+        // After a change, the kernel drops the attributes, and then it could get this answer and
+        // keep it.
         if self.changes.lock().contains_key(&inode) {
             Duration::ZERO
         } else {

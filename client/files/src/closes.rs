@@ -1,7 +1,9 @@
-//! What happens when a program closes a file: its data is sent, its length is reported, and its sessions and locks end.
+//! What happens when a program closes a file: its data is sent, its length is reported, and its
+//! sessions and locks end.
 //!
-//! Most files are written and closed at once. Then the request that reports the length also ends the session (`sessions`). Files under a write
-//! lease are closed in the background, many with one request.
+//! Most files are written and closed at once. Then the request that reports the length also ends
+//! the session (`sessions`). Files under a write lease are closed in the background, many with one
+//! request.
 
 use std::{
     pin::pin,
@@ -142,16 +144,17 @@ impl Closes {
         }
     }
 
-    /// Whether a close need not wait for the chains: if another client wants to use the file, the metadata server first asks this one
-    /// for everything that it has written.
+    /// Whether a close need not wait for the chains: if another client wants to use the file, the
+    /// metadata server first asks this one for everything that it has written.
     pub(crate) fn closes_early(&self, file: &OpenFile) -> bool {
         let is_busy = self.sessions.ending.available_permits() == 0;
         let is_allowed = self.may_be_early.load(Ordering::Relaxed);
         is_allowed && !is_busy && file.may_defer(self.ctx.leases()) && self.space.has_room(file)
     }
 
-    /// Ends a handle that a program has closed at `closed`: waits for its writes, reports them, ends its session, and releases the file. With
-    /// `together`, other sessions can end with the same request.
+    /// Ends a handle that a program has closed at `closed`: waits for its writes, reports them,
+    /// ends its session, and releases the file. With `together`, other sessions can end with the
+    /// same request.
     pub(crate) async fn close_handle(
         &self,
         handle: Arc<FileHandle>,
@@ -159,17 +162,19 @@ impl Closes {
         together: Option<&Together>,
     ) {
         let (file, identity) = (&handle.file, &handle.identity);
-        // A write that ended after the last report would be acknowledged although its length is lost.
+        // A write that ended after the last report would be acknowledged although its length is
+        // lost.
         let writer = std::mem::replace(&mut *handle.writer.write().await, Writer::Closed);
         if let Writer::Open(session) | Writer::Ending(session) = writer {
-            // First, so that programs that close the file through another handle wait from now on. The file may have been opened again since
-            // then, and have another lease.
+            // First, so that programs that close the file through another handle wait from now on.
+            // The file may have been opened again since then, and have another lease.
             file.state.apply(|it| it.return_lease(closed));
             file.reservation.ends(session);
             self.writes.written_back(file).await;
             let _exchange = file.exchange.lock().await;
             let unsure = file.draft().is_some_and(|draft| draft.report.ask_chains);
-            // If other clients still write, the end of this session does not make the metadata server ask the chains.
+            // If other clients still write, the end of this session does not make the metadata
+            // server ask the chains.
             if unsure && let Err(status) = Box::pin(self.reports.report(file, Durable::No)).await {
                 tracing::debug!(inode = file.inode.0, %status, "the close reports the length");
             }
@@ -223,7 +228,8 @@ impl Closes {
         });
     }
 
-    /// Reports what was written, and ends the session of the handle with the same request if that is possible.
+    /// Reports what was written, and ends the session of the handle with the same request if that
+    /// is possible.
     pub(crate) async fn end_writing(&self, handle: &Arc<FileHandle>) -> Result<(), Status> {
         let file = &handle.file;
         self.writes.write_back_at_close(file).await?;
@@ -250,8 +256,8 @@ impl Closes {
         let Writer::Open(session) = *writer else {
             return Ok(());
         };
-        // Written through another handle, or just before this lock was taken. It needs a session when it is on the
-        // chains.
+        // Written through another handle, or just before this lock was taken. It needs a session
+        // when it is on the chains.
         if !file.buffer.lock().is_empty() {
             return Ok(());
         }

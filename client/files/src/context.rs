@@ -1,4 +1,5 @@
-//! What all parts of the file layer use: the connection to the cluster, the cache, and the tables of open files, handles and locks.
+//! What all parts of the file layer use: the connection to the cluster, the cache, and the tables
+//! of open files, handles and locks.
 
 pub(crate) mod layers;
 pub(crate) mod requests;
@@ -53,8 +54,8 @@ use crate::{
     },
 };
 
-/// close(2) returns before the kernel says that the last descriptor of a handle is gone. If it has not said so after this time, the handle
-/// has other descriptors.
+/// close(2) returns before the kernel says that the last descriptor of a handle is gone. If it has
+/// not said so after this time, the handle has other descriptors.
 const RELEASE_LIMIT: Duration = Duration::from_millis(50);
 
 /// How often this is checked.
@@ -78,11 +79,13 @@ pub(crate) struct Context {
     pub(crate) resuming: Resuming,
     pub(crate) read_ahead: ReadAhead,
     pub(crate) just_written: JustWritten,
-    /// The directories that programs have named as the sources of clones lately, each with a secret.
+    /// The directories that programs have named as the sources of clones lately, each with a
+    /// secret.
     pub(crate) clone_sources: Mutex<VecDeque<(u128, InodeId)>>,
     /// What programs have read of data sets.
     pub(crate) uses: Arc<Uses>,
-    /// Triggered when `disconnect` has closed all files. If `connect` has made the client, this ends its workers.
+    /// Triggered when `disconnect` has closed all files. If `connect` has made the client, this
+    /// ends its workers.
     pub(crate) connection: EndOnDrop,
     /// The signal of `connection`: from then on, requests are refused.
     disconnected: ShutdownSignal,
@@ -136,7 +139,8 @@ impl Context {
         }
     }
 
-    /// To be called before a part of a close is left to the background. `disconnect` waits for it too.
+    /// To be called before a part of a close is left to the background. `disconnect` waits for it
+    /// too.
     pub(crate) fn closing(&self, inode: InodeId) -> Closing {
         self.closings.begin(inode, self.background.count())
     }
@@ -233,8 +237,8 @@ impl Context {
         }
     }
 
-    /// Runs a part of an operation that must not stop halfway. It runs in a task of its own, which continues if the
-    /// caller drops the returned future. `disconnect` waits for it.
+    /// Runs a part of an operation that must not stop halfway. It runs in a task of its own, which
+    /// continues if the caller drops the returned future. `disconnect` waits for it.
     pub(crate) async fn run_to_end<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -263,8 +267,8 @@ impl Context {
         Ok(self.client.storage.until(self.deadline()?))
     }
 
-    /// Waits until earlier requests to the metadata server about this file have ended, and blocks later ones until the
-    /// guard is dropped.
+    /// Waits until earlier requests to the metadata server about this file have ended, and blocks
+    /// later ones until the guard is dropped.
     pub(crate) async fn lock_exchange<'a>(
         &self,
         file: &'a OpenFile,
@@ -388,7 +392,8 @@ impl Context {
     /// An open file through which a program is about to write.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open; `Stale` when a lock of the file has ended on which a program may rely.
+    /// `BadSession` when the handle is not open; `Stale` when a lock of the file has ended on which
+    /// a program may rely.
     pub(crate) fn writable(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
         let open = self.handles.file(handle)?;
         let losses = || self.losses();

@@ -1,8 +1,9 @@
 //! Files, directories and locks for programs, without a kernel.
 //!
-//! [`FileSystem`] is the interface through which all programs access files. The mount (crate `fuse`) translates the
-//! kernel's requests into calls of it, and programs can use it without a mount: then no data is copied or cached in the
-//! kernel. `client/files/examples` contains complete programs.
+//! [`FileSystem`] is the interface through which all programs access files. The mount (crate
+//! `fuse`) translates the kernel's requests into calls of it, and programs can use it without a
+//! mount: then no data is copied or cached in the kernel. `client/files/examples` contains complete
+//! programs.
 //!
 //! ```no_run
 //! use client::ClientOptions;
@@ -28,15 +29,18 @@
 //! }
 //! ```
 //!
-//! `FileSystem` has the operations (`ops`). They use the parts of the file layer (`parts`), such as `write`, `sessions` and `locks`, which
-//! share a `context`: the connection, the `cache` of names and attributes, and the `tables` of open files. All steps of an operation share
-//! one time limit (`operation`).
+//! `FileSystem` has the operations (`ops`). They use the parts of the file layer (`parts`), such as
+//! `write`, `sessions` and `locks`, which share a `context`: the connection, the `cache` of names
+//! and attributes, and the `tables` of open files. All steps of an operation share one time limit
+//! (`operation`).
 //!
-//! Most operations return boxed futures, so that this crate compiles their code, and not each program that uses them.
+//! Most operations return boxed futures, so that this crate compiles their code, and not each
+//! program that uses them.
 //!
-//! Invariants: `write` and `sync` return only after the chunks are durable on every serving replica. Attributes of a
-//! file that is written here always include all writes that are on the chains. If chains are away, or if no other client uses the file, the
-//! length also includes buffered data.
+//! Invariants: `write` and `sync` return only after the chunks are durable on every serving
+//! replica. Attributes of a file that is written here always include all writes that are on the
+//! chains. If chains are away, or if no other client uses the file, the length also includes
+//! buffered data.
 #![warn(missing_docs)]
 
 mod cache;
@@ -107,8 +111,8 @@ use crate::{
     parts::Parts,
 };
 
-/// The default number of operations of one user that run at the same time. It applies separately to operations that
-/// need storage nodes and to those that do not.
+/// The default number of operations of one user that run at the same time. It applies separately to
+/// operations that need storage nodes and to those that do not.
 const USER_OPERATIONS_MAX: usize = 512;
 /// How long `disconnect` waits for operations that are under way.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
@@ -117,27 +121,28 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// The files of a cluster. Cheap to clone; clones share everything.
 ///
-/// An operation runs with the rights of an [`Identity`](types::user::Identity). It names a file by the inode id of the directory
-/// ([`top`](Self::top) at the top) and a name, which is a byte string without `/`. Offsets and lengths are in
-/// bytes.
+/// An operation runs with the rights of an [`Identity`](types::user::Identity). It names a file by
+/// the inode id of the directory ([`top`](Self::top) at the top) and a name, which is a byte string
+/// without `/`. Offsets and lengths are in bytes.
 ///
-/// Errors are a [`Status`], whose code tells what happened. Each method lists the codes that are specific to it. If a
-/// server is dead or restarting, operations wait for it. If it does not come back, each request to it fails after 60 s
-/// with `Unreachable` or `DeadlineExceeded`. A method that sends several requests, or that waits for other operations
-/// on the same file, can take longer. [`operation`](Self::operation) limits all of it to 60 s.
+/// Errors are a [`Status`], whose code tells what happened. Each method lists the codes that are
+/// specific to it. If a server is dead or restarting, operations wait for it. If it does not come
+/// back, each request to it fails after 60 s with `Unreachable` or `DeadlineExceeded`. A method
+/// that sends several requests, or that waits for other operations on the same file, can take
+/// longer. [`operation`](Self::operation) limits all of it to 60 s.
 ///
-/// If a future is dropped before it has returned, the outcome of its operation is unknown, and the operation may still
-/// happen later:
-/// - A write may change the file later, even after another write to the same bytes was acknowledged. Await every write
-///   before you write the same bytes again.
+/// If a future is dropped before it has returned, the outcome of its operation is unknown, and the
+/// operation may still happen later:
+/// - A write may change the file later, even after another write to the same bytes was
+///   acknowledged. Await every write before you write the same bytes again.
 /// - A truncate of a file that is not open here may cut the file later.
-/// - An `open` or `create` for writing may leave the file open at the metadata server until this client disconnects.
-///   Until then other clients cannot rely on the length of the file.
+/// - An `open` or `create` for writing may leave the file open at the metadata server until this
+///   client disconnects. Until then other clients cannot rely on the length of the file.
 ///
 /// Call [`disconnect`](Self::disconnect) at the end. If all clones are dropped without it, data of
-/// [`write_behind`](Self::write_behind) can be lost. Everything else that was written is safe, but files that are open
-/// for writing stay open at the metadata servers, and locks stay taken, until the session of the client expires after
-/// 60 s.
+/// [`write_behind`](Self::write_behind) can be lost. Everything else that was written is safe, but
+/// files that are open for writing stay open at the metadata servers, and locks stay taken, until
+/// the session of the client expires after 60 s.
 ///
 /// `client/files/examples/files.rs` is a complete program.
 #[derive(Clone, Debug)]
@@ -168,8 +173,9 @@ impl FileSystem {
 
     /// The file layer of a client that is connected. The caller starts the reports.
     ///
-    /// [`admit`](Self::admit) gives each user up to `user_operations_max` permits of each kind that [`Needs`] lists.
-    /// Operations whose caller does not call `admit` are not limited, except for `seek`, which calls it by itself.
+    /// [`admit`](Self::admit) gives each user up to `user_operations_max` permits of each kind that
+    /// [`Needs`] lists. Operations whose caller does not call `admit` are not limited, except for
+    /// `seek`, which calls it by itself.
     pub fn new(client: Client, user_operations_max: usize) -> Self {
         let cache = Cache::new(&client.leases);
         Self::over(
@@ -211,8 +217,8 @@ impl FileSystem {
         }
     }
 
-    /// Starts to report the lengths of files that are being written, every second, until `disconnect` or until all
-    /// clones are dropped. `connect` does this by itself.
+    /// Starts to report the lengths of files that are being written, every second, until
+    /// `disconnect` or until all clones are dropped. `connect` does this by itself.
     pub fn start_reports(&self) {
         let reporter = Reporter::new(Arc::downgrade(&self.parts));
         let shutdown = self.parts.workers.0.signal();
@@ -221,15 +227,17 @@ impl FileSystem {
         let _rights = Workers::default().start(self.env(), shutdown, rights);
     }
 
-    /// Disconnects from the cluster: closes all handles, releases all locks, and ends the session of the client.
-    /// Returns after 77 s at the latest. After that, all operations fail with `BadSession`.
+    /// Disconnects from the cluster: closes all handles, releases all locks, and ends the session
+    /// of the client. Returns after 77 s at the latest. After that, all operations fail with
+    /// `BadSession`.
     ///
-    /// It first waits up to 10 s for the work that runs in [`operation`](Self::operation), and refuses new work there.
-    /// It does not wait for other calls, which may fail with `BadSession`, except for writes: it closes a file after
-    /// the writes that are under way, and reports their length.
+    /// It first waits up to 10 s for the work that runs in [`operation`](Self::operation), and
+    /// refuses new work there. It does not wait for other calls, which may fail with `BadSession`,
+    /// except for writes: it closes a file after the writes that are under way, and reports their
+    /// length.
     ///
-    /// **Buffered data is lost if its chains do not take it within 60 s.** The result names these files, and those with lost data that no
-    /// [`sync`](Self::sync) has reported.
+    /// **Buffered data is lost if its chains do not take it within 60 s.** The result names these
+    /// files, and those with lost data that no [`sync`](Self::sync) has reported.
     pub fn disconnect<'a>(&'a self) -> BoxFuture<'a, Vec<Unwritten>> {
         Box::pin(async move {
             let (ctx, env) = (&*self.ctx, self.env());
@@ -264,7 +272,8 @@ impl FileSystem {
             }
             let unwritten = self.left_unwritten().await;
             self.parts.usage.report_uses().await;
-            // First, so that no write is acknowledged after the metadata servers have determined the length of its file.
+            // First, so that no write is acknowledged after the metadata servers have determined
+            // the length of its file.
             ctx.connection.0.trigger();
             ctx.client.end_session().await;
             unwritten
@@ -294,7 +303,8 @@ impl FileSystem {
         }
     }
 
-    /// The directory at which paths begin: the root, or the top of the tree to which the key of this client is limited.
+    /// The directory at which paths begin: the root, or the top of the tree to which the key of
+    /// this client is limited.
     pub fn top(&self) -> InodeId {
         self.ctx.top()
     }
@@ -314,13 +324,14 @@ impl FileSystem {
         self.ctx.buffers()
     }
 
-    /// Limits the memory for data that is read ahead of programs, which is 128 MiB at first. With 0, nothing is read
-    /// ahead.
+    /// Limits the memory for data that is read ahead of programs, which is 128 MiB at first. With
+    /// 0, nothing is read ahead.
     pub fn limit_read_ahead(&self, bytes: usize) {
         self.ctx.read_ahead.set_limit(bytes);
     }
 
-    /// From now on, each close of a file waits until the chains have its data, also if only this client uses the file.
+    /// From now on, each close of a file waits until the chains have its data, also if only this
+    /// client uses the file.
     pub fn sync_on_close(&self) {
         self.parts
             .closes
@@ -328,8 +339,9 @@ impl FileSystem {
             .store(false, Ordering::Relaxed);
     }
 
-    /// Runs `work` as one operation: all its requests to servers share one time limit of 60 s, and `disconnect` waits
-    /// for it. Without this function, each request has its own time limit of 60 s.
+    /// Runs `work` as one operation: all its requests to servers share one time limit of 60 s, and
+    /// `disconnect` waits for it. Without this function, each request has its own time limit of
+    /// 60 s.
     ///
     /// Returns `None` and drops `work` after `disconnect` was called.
     pub fn operation<F: Future>(
@@ -358,13 +370,14 @@ impl FileSystem {
         })
     }
 
-    /// What makes an operation repeatable that carries out request `number` of the kernel. `None` if this process has no
-    /// next process.
+    /// What makes an operation repeatable that carries out request `number` of the kernel. `None`
+    /// if this process has no next process.
     pub fn origin(&self, number: u64) -> Option<Arc<Origin>> {
         self.ctx.client.meta.origins().begin(number)
     }
 
-    /// Runs `work`, which may contain an [`operation`](Self::operation), so that the next process can repeat it.
+    /// Runs `work`, which may contain an [`operation`](Self::operation), so that the next process
+    /// can repeat it.
     pub async fn on_behalf_of<F: Future>(origin: Option<Arc<Origin>>, work: F) -> F::Output {
         match origin {
             Some(origin) => operation::run_for(origin, work).await,
@@ -372,7 +385,8 @@ impl FileSystem {
         }
     }
 
-    /// The origin on whose behalf this task runs. It must live until the request has its answer, or the next process would run it again.
+    /// The origin on whose behalf this task runs. It must live until the request has its answer, or
+    /// the next process would run it again.
     pub fn present_origin() -> Option<Arc<Origin>> {
         operation::origin()
     }
@@ -392,7 +406,8 @@ impl FileSystem {
         self.ctx.leases()
     }
 
-    /// Waits until `user` may start another operation. The operation counts until the permit is dropped.
+    /// Waits until `user` may start another operation. The operation counts until the permit is
+    /// dropped.
     ///
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
@@ -401,13 +416,14 @@ impl FileSystem {
         operation::wait(self.env(), permit).await
     }
 
-    /// Waits for memory for `bytes` of data that a program writes. The memory counts as used until the permit is
-    /// dropped.
+    /// Waits for memory for `bytes` of data that a program writes. The memory counts as used until
+    /// the permit is dropped.
     pub async fn reserve_memory(&self, bytes: usize) -> Permit {
         self.ctx.user_limits.memory(bytes).await
     }
 
-    /// Waits for memory for `bytes` that a program of `user` reads. The memory counts as used until the permit is dropped.
+    /// Waits for memory for `bytes` that a program of `user` reads. The memory counts as used until
+    /// the permit is dropped.
     ///
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.

@@ -1,4 +1,5 @@
-//! The requests that change locks at the metadata server. They wait for no data, so appends can use them.
+//! The requests that change locks at the metadata server. They wait for no data, so appends can use
+//! them.
 
 use std::{pin::pin, sync::Arc};
 
@@ -18,10 +19,12 @@ use crate::{
 /// Everything that can be locked.
 pub(crate) const ALL: LockChange = LockChange::Unlock(0, u64::MAX);
 
-/// The owner of the lock for the border between two chunks. All appends of a client have the same owner, and take turns with `OpenFile::border`.
+/// The owner of the lock for the border between two chunks. All appends of a client have the same
+/// owner, and take turns with `OpenFile::border`.
 pub(crate) const BORDER_OWNER: LockOwner = LockOwner(u64::MAX);
 
-/// The maximum number of attempts to release a lock. Each attempt lasts for the whole time limit of a request.
+/// The maximum number of attempts to release a lock. Each attempt lasts for the whole time limit of
+/// a request.
 const RELEASES_MAX: u32 = 10;
 
 /// Sends changes of locks to the metadata server, without waiting for any data.
@@ -35,7 +38,8 @@ impl LockRequests {
         Arc::new(Self { ctx: ctx.clone() })
     }
 
-    /// Releases the lock that an append of a previous process has left, unless another append has taken it over.
+    /// Releases the lock that an append of a previous process has left, unless another append has
+    /// taken it over.
     pub(crate) async fn release_border(&self, holder: OwnerOnFile) {
         if self.ctx.lock_table.begin_release(holder) {
             self.release(holder, ALL).await;
@@ -43,7 +47,8 @@ impl LockRequests {
         }
     }
 
-    /// Repeated until it succeeds, because other clients wait for a lock that is not released until this client ends.
+    /// Repeated until it succeeds, because other clients wait for a lock that is not released until
+    /// this client ends.
     pub(crate) async fn release(&self, holder: OwnerOnFile, change: LockChange) {
         for _ in 0..RELEASES_MAX {
             let Err(status) = self
@@ -93,7 +98,8 @@ impl LockRequests {
         Ok(())
     }
 
-    /// Waits until the locks of a file are not being stored, and notes that a program releases one of them.
+    /// Waits until the locks of a file are not being stored, and notes that a program releases one
+    /// of them.
     pub(super) async fn begin_unlock(&self, inode: InodeId) -> Unlocking<'_> {
         let locks = &self.ctx.lock_table;
         loop {

@@ -1,9 +1,10 @@
-//! Locks on ranges of files (fcntl(2), flock(2)), which apply to all clients (protocol N9). A program that gets a lock
-//! sees everything that was written under earlier locks, and can append to it. That includes changes of mapped files
-//! (mmap(2)): they are written back before a lock is released.
+//! Locks on ranges of files (fcntl(2), flock(2)), which apply to all clients (protocol N9). A
+//! program that gets a lock sees everything that was written under earlier locks, and can append to
+//! it. That includes changes of mapped files (mmap(2)): they are written back before a lock is
+//! released.
 //!
-//! Many programs on one machine may wait for the same lock. One of them asks the metadata server, which answers when the
-//! lock is free, and the others wait for that one.
+//! Many programs on one machine may wait for the same lock. One of them asks the metadata server,
+//! which answers when the lock is free, and the others wait for that one.
 
 pub(crate) mod managed;
 
@@ -36,9 +37,11 @@ use crate::{
 /// Pauses between attempts to take a lock that another owner holds.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// How long it then waits until the locks of the closed file are released. The data of the file must be written before.
+/// How long it then waits until the locks of the closed file are released. The data of the file
+/// must be written before.
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
-/// A byte that programs cannot lock with fcntl(2). A lock on it stands for one on the whole file (flock(2)).
+/// A byte that programs cannot lock with fcntl(2). A lock on it stands for one on the whole file
+/// (flock(2)).
 pub const WHOLE_FILE: u64 = u64::MAX - 1;
 /// How often a waiting program is asked whether it still waits.
 const CANCEL_CHECK: Duration = Duration::from_millis(250);
@@ -87,8 +90,8 @@ impl LockQueues {
 pub enum OnConflict<'a> {
     /// Fail with `Locked`.
     Fail,
-    /// Wait until the lock is free. The function is called again and again. If it returns true, the program no longer
-    /// waits, and the call fails with `Cancelled`.
+    /// Wait until the lock is free. The function is called again and again. If it returns true, the
+    /// program no longer waits, and the call fails with `Cancelled`.
     Wait(&'a (dyn Fn() -> bool + Send + Sync)),
 }
 
@@ -148,8 +151,8 @@ impl Locks {
         Ok(())
     }
 
-    /// A program may close a file, whose locks are released only after that, and lock it again at once. This waits until
-    /// they are released. Returns false if there were none since `ended`.
+    /// A program may close a file, whose locks are released only after that, and lock it again at
+    /// once. This waits until they are released. Returns false if there were none since `ended`.
     pub(crate) async fn until_closed(&self, inode: InodeId, ended: Option<u64>) -> bool {
         self.ctx.until_released(inode).await;
         let deadline = self.ctx.env().now() + CLOSE_LIMIT;
@@ -210,8 +213,8 @@ impl Locks {
         self.unless_cancelled(id, on_conflict, waits).await
     }
 
-    /// Waits for `waits`. Fails when the handle was closed, which `disconnect` does too, or when the program no longer
-    /// waits.
+    /// Waits for `waits`. Fails when the handle was closed, which `disconnect` does too, or when
+    /// the program no longer waits.
     pub(crate) async fn unless_cancelled<T>(
         &self,
         handle: HandleId,
@@ -248,7 +251,8 @@ impl Locks {
             .await;
     }
 
-    /// Releases some locks when other clients can see what was written, unless the owner has requested a lock by then.
+    /// Releases some locks when other clients can see what was written, unless the owner has
+    /// requested a lock by then.
     pub(crate) fn unlock_later(
         self: &Arc<Self>,
         handle: &Arc<FileHandle>,
@@ -267,8 +271,8 @@ impl Locks {
         });
     }
 
-    /// Releases all locks that an owner may have on a file, because it has closed the file. If the first attempt fails,
-    /// others follow in the background.
+    /// Releases all locks that an owner may have on a file, because it has closed the file. If the
+    /// first attempt fails, others follow in the background.
     pub(crate) async fn release_locks_of(
         self: &Arc<Self>,
         holder: OwnerOnFile,
@@ -292,14 +296,16 @@ impl Locks {
         self.ctx.run_to_end("unlock", work).await
     }
 
-    /// Releases the locks of an owner in the background, once the data of the file is on the chains.
+    /// Releases the locks of an owner in the background, once the data of the file is on the
+    /// chains.
     pub(crate) fn release_locks_when_written(self: &Arc<Self>, holder: OwnerOnFile) {
         if self.ctx.lock_table.end(holder) {
             self.release_locks_later(vec![holder]);
         }
     }
 
-    /// Releases all locks of these holders in the background. The lock table has marked them as ending.
+    /// Releases all locks of these holders in the background. The lock table has marked them as
+    /// ending.
     pub(crate) fn release_locks_later(self: &Arc<Self>, holders: Vec<OwnerOnFile>) {
         for holder in holders {
             let this = self.clone();
@@ -336,7 +342,8 @@ impl Locks {
         self.check_waiting(handle, on_conflict)
     }
 
-    /// Fails when the handle was closed, which `disconnect` does too, or when the program no longer waits.
+    /// Fails when the handle was closed, which `disconnect` does too, or when the program no longer
+    /// waits.
     fn check_waiting(&self, handle: HandleId, on_conflict: OnConflict<'_>) -> Result<(), Status> {
         self.ctx.handles.file(handle)?;
         match on_conflict {

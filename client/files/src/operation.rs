@@ -1,11 +1,14 @@
-//! One time limit for everything that an operation does: each request to a server, and each wait for another operation.
+//! One time limit for everything that an operation does: each request to a server, and each wait
+//! for another operation.
 //!
-//! It counts from the start of the operation. If each step had a time limit of its own, programs that wait for the same
-//! file would fail one after the other instead of together. Work that continues after the result was returned, or that
-//! undoes what a failed operation has begun, must not end with the operation. It runs in the background, where each
-//! request has its own time limit.
+//! It counts from the start of the operation. If each step had a time limit of its own, programs
+//! that wait for the same file would fail one after the other instead of together. Work that
+//! continues after the result was returned, or that undoes what a failed operation has begun, must
+//! not end with the operation. It runs in the background, where each request has its own time
+//! limit.
 //!
-//! Operations that the next process may have to repeat also have an `Origin`, which applies to the same work.
+//! Operations that the next process may have to repeat also have an `Origin`, which applies to the
+//! same work.
 
 use std::sync::Arc;
 
@@ -66,7 +69,8 @@ pub(crate) async fn run_for<F: Future>(origin: Arc<Origin>, operation: F) -> F::
     OPERATION.scope(now, operation).await
 }
 
-/// Gives `work`, which will run in another task, the time limit and the origin of the current operation.
+/// Gives `work`, which will run in another task, the time limit and the origin of the current
+/// operation.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     OPERATION.scope(current(), work)
 }

@@ -7,24 +7,24 @@ use types::{id::InodeId, lease::Fact};
 
 use crate::cache::inode::ContentStamp;
 
-/// A cache of file contents above the file layer, such as the kernel's page cache of a mount. Other clients may change
-/// the data that it holds.
+/// A cache of file contents above the file layer, such as the kernel's page cache of a mount. Other
+/// clients may change the data that it holds.
 pub trait PageCache: fmt::Debug + Send + Sync {
-    /// Writes back what programs have changed in the cached pages of a file, then drops its pages and attributes.
-    /// `user` is the user whose program asks.
+    /// Writes back what programs have changed in the cached pages of a file, then drops its pages
+    /// and attributes. `user` is the user whose program asks.
     ///
-    /// The cache may read and write the file meanwhile and wait for the result. So the file layer calls this only when
-    /// it holds no permit and no lock that a read or a write needs.
+    /// The cache may read and write the file meanwhile and wait for the result. So the file layer
+    /// calls this only when it holds no permit and no lock that a read or a write needs.
     fn invalidate(&self, user: u32, inode: InodeId) -> BoxFuture<'_, ()>;
 
-    /// Writes back what programs have changed in the cached pages of a file, and may drop the pages. The conditions of
-    /// `invalidate` apply.
+    /// Writes back what programs have changed in the cached pages of a file, and may drop the
+    /// pages. The conditions of `invalidate` apply.
     fn write_back(&self, user: u32, inode: InodeId) -> BoxFuture<'_, ()> {
         self.invalidate(user, inode)
     }
 
-    /// Drops the pages and attributes of a file that are older than a write that has bypassed this cache. The conditions
-    /// of `invalidate` apply.
+    /// Drops the pages and attributes of a file that are older than a write that has bypassed this
+    /// cache. The conditions of `invalidate` apply.
     fn written_past(&self, user: u32, inode: InodeId) -> BoxFuture<'_, ()> {
         self.invalidate(user, inode)
     }
@@ -34,8 +34,8 @@ pub trait PageCache: fmt::Debug + Send + Sync {
         Box::pin(async {})
     }
 
-    /// Only this client has written a file since it had the first content, and it has the second one now. The writes went through
-    /// this cache, or it was told of them (`written_past`).
+    /// Only this client has written a file since it had the first content, and it has the second
+    /// one now. The writes went through this cache, or it was told of them (`written_past`).
     fn written_here(&self, _inode: InodeId, _before: ContentStamp, _now: ContentStamp) {}
 
     /// Whether the cache may have changed pages of a file.

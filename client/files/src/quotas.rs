@@ -1,5 +1,5 @@
-//! Reserves space in a quota before a file gets more data, so that write(2) itself returns EDQUOT, and gives back what is not needed (protocol
-//! QU3, QU5).
+//! Reserves space in a quota before a file gets more data, so that write(2) itself returns EDQUOT,
+//! and gives back what is not needed (protocol QU3, QU5).
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -28,13 +28,15 @@ use crate::{
 const PARALLEL: usize = 16;
 /// How long a refused write waits for what this client can give back by itself.
 const OWN_LIMIT: Duration = Duration::from_secs(5);
-/// An answer that a file or directory has no quota is used for this long. That about a directory applies to the files that are created in
-/// it, so that a new file in a cache directory needs no request of its own.
+/// An answer that a file or directory has no quota is used for this long. That about a directory
+/// applies to the files that are created in it, so that a new file in a cache directory needs no
+/// request of its own.
 const FRESH: Duration = Duration::from_secs(5);
 /// The most answers that are remembered.
 const ANSWERS_MAX: usize = 1024;
 
-/// For some inodes that are counted: the top of the quota that limits their bytes, and until when this answer is used.
+/// For some inodes that are counted: the top of the quota that limits their bytes, and until when
+/// this answer is used.
 #[derive(Debug, Default)]
 pub(crate) struct KnownQuotas(Mutex<BTreeMap<InodeId, (Option<InodeId>, Instant)>>);
 
@@ -93,7 +95,8 @@ impl Quotas {
         })
     }
 
-    /// Returns when the metadata server knows of all closes of a file, and the file has no spare bytes.
+    /// Returns when the metadata server knows of all closes of a file, and the file has no spare
+    /// bytes.
     pub(crate) async fn give_up_unused(&self, inode: InodeId) {
         self.ctx.until_released(inode).await;
         self.ctx.closings.until_ended(inode).await;
@@ -122,7 +125,8 @@ impl Quotas {
         state.filled.learn(stored);
         let is_dense = stored.data == stored.length;
         if is_limited && !is_dense && state.reserved.is_none() {
-            // Their space has ended with its session. They may be holes: from fallocate(2), or punched by another client.
+            // Their space has ended with its session. They may be holes: from fallocate(2), or
+            // punched by another client.
             state.filled.forget_ranges();
         }
         let missing = state.filled.missing(&range);
@@ -205,7 +209,8 @@ impl Quotas {
             handle.allowance.lock().unlimited_until = Some(until);
             return Ok(());
         }
-        // Not on behalf of the operation, because the reply says nothing about leases and the next process may ask again.
+        // Not on behalf of the operation, because the reply says nothing about leases and the next
+        // process may ask again.
         let (own, meta) = (Identity::of_client(), &self.ctx.client.meta);
         let reply = meta.call_until::<Reserve>(&own, &request, self.ctx.deadline()?);
         let (reserved, now) = (reply.await?, self.ctx.env().now());
@@ -216,7 +221,8 @@ impl Quotas {
         Ok(())
     }
 
-    /// Gives back what the server has not asked for before it refused a write to this file. Returns whether there may have been something.
+    /// Gives back what the server has not asked for before it refused a write to this file. Returns
+    /// whether there may have been something.
     async fn give_back_own(&self, file: &Arc<OpenFile>) -> bool {
         let has_holes = self.count_data(file).await;
         if self.ctx.leases().are_granted() {
@@ -231,7 +237,8 @@ impl Quotas {
         true
     }
 
-    /// Finds out how much data a file has if this client may have taken some of it for holes. Returns whether it did.
+    /// Finds out how much data a file has if this client may have taken some of it for holes.
+    /// Returns whether it did.
     async fn count_data(&self, file: &Arc<OpenFile>) -> bool {
         let has_holes = file.counted().is_some_and(|it| it.data < it.length);
         if !has_holes && !file.has_new_holes() {
@@ -251,7 +258,8 @@ impl Quotas {
 
     /// Gives back what a file has reserved and not used.
     pub(crate) async fn give_back_spare(&self, file: &Arc<OpenFile>) {
-        // A file that is asking for more has nothing to spare, and its request may be waiting for this one.
+        // A file that is asking for more has nothing to spare, and its request may be waiting for
+        // this one.
         let (Ok(_asking), Some(session)) = (file.reservation.asking.try_lock(), file.session())
         else {
             return;
@@ -284,7 +292,8 @@ impl Quotas {
         }
     }
 
-    /// Like `give_back_spare`, for the files that have not needed their spare bytes for a while. The server cannot ask a client without leases.
+    /// Like `give_back_spare`, for the files that have not needed their spare bytes for a while.
+    /// The server cannot ask a client without leases.
     pub(crate) async fn give_back_idle(&self) {
         let (files, now) = (&self.ctx.files, self.ctx.env().now());
         let idle = files.matching(|file| file.reservation.is_idle(now) && !file.is_dirty());
@@ -313,8 +322,9 @@ impl Quotas {
         Ok(top)
     }
 
-    /// Whether a file may begin to count for a quota with a name in `directory`. The metadata server must know its length before it can admit
-    /// it. `from` is the file, or the directory that it leaves.
+    /// Whether a file may begin to count for a quota with a name in `directory`. The metadata
+    /// server must know its length before it can admit it. `from` is the file, or the directory
+    /// that it leaves.
     pub(crate) async fn enters_quota(&self, from: InodeId, directory: InodeId) -> bool {
         let is_counted = self
             .ctx

@@ -1,6 +1,7 @@
 //! Reading from open files.
 //!
-//! **Bytes that no chunk holds read as zeros only if they can be a hole** (protocol DU10). Otherwise they are lost, and the read fails.
+//! **Bytes that no chunk holds read as zeros only if they can be a hole** (protocol DU10).
+//! Otherwise they are lost, and the read fails.
 
 pub(crate) mod prefetch;
 pub(crate) mod usage;
@@ -112,8 +113,9 @@ impl Reads {
         Ok((read.buf, read.found))
     }
 
-    /// Finds out whether the missing bytes of an attempt are lost. They may also have been a hole that a writer has filled since. So they
-    /// must be missing between two answers of the metadata server that show the same file without holes and without other writers.
+    /// Finds out whether the missing bytes of an attempt are lost. They may also have been a hole
+    /// that a writer has filled since. So they must be missing between two answers of the metadata
+    /// server that show the same file without holes and without other writers.
     async fn read_again(
         &self,
         handle: &FileHandle,
@@ -151,8 +153,9 @@ impl Reads {
         Err(Status::new(StatusCode::DataLost, message))
     }
 
-    /// Bytes that were missing while the file was truncated can be inside it again by now, without ever having been zeros. And a truncate by
-    /// another client may have cut writes of this one, which count for the length here until they are reported (protocol L5).
+    /// Bytes that were missing while the file was truncated can be inside it again by now, without
+    /// ever having been zeros. And a truncate by another client may have cut writes of this one,
+    /// which count for the length here until they are reported (protocol L5).
     async fn attempt(
         &self,
         handle: &FileHandle,
@@ -191,7 +194,8 @@ impl Reads {
         if length == 0 {
             return Ok(Attempt::complete(None));
         }
-        // Before the chains are read, because bytes leave the buffer only once they are on the chains.
+        // Before the chains are read, because bytes leave the buffer only once they are on the
+        // chains.
         let is_sent = file.buffer.lock().end() <= offset;
         let buffered = self.writes.buffered(file, offset, length);
         let buffered = match buffered {
@@ -204,12 +208,12 @@ impl Reads {
         let read = self.read_chains(handle, offset, length, freshness);
         let (mut buf, found) = read.await?;
         if found != Found::All {
-            // Missing bytes can be a hole only if the file still exists with this length. Otherwise they were cut off, and
-            // they were not zeros.
+            // Missing bytes can be a hole only if the file still exists with this length. Otherwise
+            // they were cut off, and they were not zeros.
             Box::pin(self.ctx.fetch_writers(&handle.identity, file)).await?;
         } else if file.was_changed(self.ctx.leases(), began) {
-            // Another client may have cut the file, and a third one may be writing it again. Bytes behind the end are not in the file before
-            // their length was reported.
+            // Another client may have cut the file, and a third one may be writing it again. Bytes
+            // behind the end are not in the file before their length was reported.
             match Box::pin(self.ctx.fetch(&handle.identity, file)).await {
                 Ok(_) => {}
                 // The file was removed, and is kept as it was.

@@ -1,4 +1,5 @@
-//! Reports of the lengths of open files to the metadata server (protocol L3). Requests about one file are sent one after the other.
+//! Reports of the lengths of open files to the metadata server (protocol L3). Requests about one
+//! file are sent one after the other.
 
 use std::sync::Arc;
 
@@ -74,7 +75,8 @@ impl Reports {
         }
     }
 
-    /// Whether the next report of a file makes the metadata server ask a chain that has no serving target.
+    /// Whether the next report of a file makes the metadata server ask a chain that has no serving
+    /// target.
     pub(crate) fn report_needs_absent_chain(&self, file: &OpenFile) -> bool {
         file.state.get(InodeState::is_unsure) && {
             let map = self.ctx.client.routing.current();
@@ -161,8 +163,8 @@ impl Reports {
                     }
                     return Ok(Some(inode));
                 }
-                // Another client has truncated the file. After the next report, the metadata server asks the chains for
-                // the length.
+                // Another client has truncated the file. After the next report, the metadata server
+                // asks the chains for the length.
                 Err(status) if status.code == StatusCode::TruncateVersionMismatch => {
                     self.ctx.fetch(&draft.identity, file).await?;
                 }
@@ -182,9 +184,9 @@ impl Reports {
         ))
     }
 
-    /// Makes the metadata server complete a truncate that failed here, so that it cuts nothing that is written from now
-    /// on. `tries` is the number that the file returned before: callers that waited for a failed attempt do not each
-    /// try again.
+    /// Makes the metadata server complete a truncate that failed here, so that it cuts nothing that
+    /// is written from now on. `tries` is the number that the file returned before: callers that
+    /// waited for a failed attempt do not each try again.
     pub(crate) async fn end_truncate(
         &self,
         handle: &FileHandle,
@@ -201,7 +203,8 @@ impl Reports {
             }
             Some(_) => {}
         }
-        // The metadata server completes a truncate before it accepts a report. This report changes nothing else.
+        // The metadata server completes a truncate before it accepts a report. This report changes
+        // nothing else.
         let request = SyncRequest {
             inode: file.inode,
             session: Some(session),

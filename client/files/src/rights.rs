@@ -1,7 +1,9 @@
-//! Gives back what this client has got in advance: write leases, and the right to manage the locks of a file (protocol LE9, LE10 and LE13).
+//! Gives back what this client has got in advance: write leases, and the right to manage the locks
+//! of a file (protocol LE9, LE10 and LE13).
 //!
-//! **A lease is given back only when the metadata server knows of everything that was written under it.** If this client dies, others have
-//! to wait for what it still has. So it also gives back what it does not use.
+//! **A lease is given back only when the metadata server knows of everything that was written under
+//! it.** If this client dies, others have to wait for what it still has. So it also gives back what
+//! it does not use.
 
 use std::{
     sync::{Arc, Weak},
@@ -80,8 +82,8 @@ impl Rights {
         });
     }
 
-    /// To be called when a term has begun (`client::Listener::term_began`). The server may be a new one, which does not know the write leases
-    /// of this client. Returns at once.
+    /// To be called when a term has begun (`client::Listener::term_began`). The server may be a new
+    /// one, which does not know the write leases of this client. Returns at once.
     pub(crate) fn term_began(self: &Arc<Self>) {
         let (this, term) = (self.clone(), self.ctx.leases().last_term());
         let open = self.ctx.files.all();
@@ -117,7 +119,8 @@ impl Rights {
         }
     }
 
-    /// Whether a handle may be kept only by a mapping. Its end is no `close` that would wait for the data without the lease.
+    /// Whether a handle may be kept only by a mapping. Its end is no `close` that would wait for
+    /// the data without the lease.
     fn may_be_only_mapped(&self, file: &OpenFile) -> bool {
         let flushed = *file.flushed.lock();
         let handle = flushed.and_then(|(handle, _)| self.ctx.handles.file(HandleId(handle)).ok());
@@ -171,7 +174,8 @@ impl Rights {
         }
     }
 
-    /// Takes notices of what other clients change (`client::Listener::notified`). Returns those of the files that are open here.
+    /// Takes notices of what other clients change (`client::Listener::notified`). Returns those of
+    /// the files that are open here.
     pub(crate) fn notified(self: &Arc<Self>, changes: &[Fact]) -> Vec<StillOpen> {
         let mut open = Vec::new();
         for fact in changes {
@@ -198,7 +202,8 @@ impl Rights {
         open
     }
 
-    /// A session that keeps a file which another client is about to remove, if it is open here. It ends when the file is closed.
+    /// A session that keeps a file which another client is about to remove, if it is open here. It
+    /// ends when the file is closed.
     fn keep_open(&self, inode: InodeId) -> Option<SessionId> {
         let files = &self.ctx.files;
         // A cache asks again and again about a file that stays open.
@@ -211,7 +216,8 @@ impl Rights {
     }
 }
 
-/// The background worker that gives back unused rights. It waits for no server, so it is never late.
+/// The background worker that gives back unused rights. It waits for no server, so it is never
+/// late.
 pub(crate) struct UnusedRights {
     /// Weak, so that the file system ends when the program has dropped it.
     rights: Weak<Rights>,

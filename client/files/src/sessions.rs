@@ -1,15 +1,19 @@
-//! The write session of each handle (protocol L1): a write needs one, and it ends early when a descriptor is closed.
+//! The write session of each handle (protocol L1): a write needs one, and it ends early when a
+//! descriptor is closed.
 //!
-//! Most files are written and closed at once. Then the request that reports the length also ends the session, so the
-//! close needs a single request. The kernel does not say whether this was the last descriptor of the handle. If a
-//! program writes through another one afterwards, the handle opens a new session.
+//! Most files are written and closed at once. Then the request that reports the length also ends
+//! the session, so the close needs a single request. The kernel does not say whether this was the
+//! last descriptor of the handle. If a program writes through another one afterwards, the handle
+//! opens a new session.
 //!
-//! A session keeps the data of a file that another client removes. So only a handle that was opened a moment ago gives
-//! it up early, and not a log that a server keeps open while its child processes close their copies of the descriptor.
-//! If the handle stays open, it soon gets another session (`reopening`).
+//! A session keeps the data of a file that another client removes. So only a handle that was opened
+//! a moment ago gives it up early, and not a log that a server keeps open while its child processes
+//! close their copies of the descriptor. If the handle stays open, it soon gets another session
+//! (`reopening`).
 //!
-//! A program that relies on a lock cannot write any more when the lock has ended, because this client was cut off from
-//! the cluster (`discovery::SessionClock`). The same applies to buffered data from that time.
+//! A program that relies on a lock cannot write any more when the lock has ended, because this
+//! client was cut off from the cluster (`discovery::SessionClock`). The same applies to buffered
+//! data from that time.
 
 pub(crate) mod batches;
 pub(crate) mod ending;
@@ -34,8 +38,8 @@ use crate::{
     tables::handles::{FileHandle, Writer, session_of},
 };
 
-/// The most sessions that a client ends at a time. A program that ends may close 100,000 files at once, and each request
-/// needs several kilobytes of memory.
+/// The most sessions that a client ends at a time. A program that ends may close 100,000 files at
+/// once, and each request needs several kilobytes of memory.
 const ENDING_MAX: usize = 1024;
 
 /// A write under way. See `Sessions::begin_write`.
@@ -57,8 +61,8 @@ impl FileHandle {
         self.file.check_kept()
     }
 
-    /// Does the same as `Sessions::begin_write` if that needs no waiting. Returns `None` if it does, or if it would
-    /// fail.
+    /// Does the same as `Sessions::begin_write` if that needs no waiting. Returns `None` if it
+    /// does, or if it would fail.
     pub(crate) fn try_begin_write(&self) -> Option<WriteGuard<'_>> {
         self.check_writable().ok()?;
         let is_open = self.writer.try_read().ok()?;
@@ -95,7 +99,8 @@ impl Sessions {
         })
     }
 
-    /// Checks that a handle may write. Truncates of the file and the close of the handle wait while the guard lives.
+    /// Checks that a handle may write. Truncates of the file and the close of the handle wait while
+    /// the guard lives.
     pub(crate) async fn begin_write<'a>(
         self: &Arc<Self>,
         handle: &'a FileHandle,
@@ -145,7 +150,8 @@ impl Sessions {
         let seed = 1 + (self.ctx.env().random_u64() >> 5);
         let session = session_of(client, seed);
         let earlier_seed = handle.seed.swap(seed, Ordering::Relaxed);
-        // Before the request, so that the next process knows of the session. It does not know whether the server has it.
+        // Before the request, so that the next process knows of the session. It does not know
+        // whether the server has it.
         handle.note_writer(Writer::Ending(session));
         // The rights were checked when the file was opened.
         let own = Identity::of_client();

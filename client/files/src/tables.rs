@@ -1,4 +1,5 @@
-//! The state that the parts of the file layer share. Nothing here sends a request about names or attributes, or knows one of these parts.
+//! The state that the parts of the file layer share. Nothing here sends a request about names or
+//! attributes, or knows one of these parts.
 
 pub(crate) mod background;
 pub(crate) mod closings;

@@ -1,9 +1,9 @@
-//! Takes over what the previous process has left behind: open files and directories, locks, sessions, and data that
-//! programs have written.
+//! Takes over what the previous process has left behind: open files and directories, locks,
+//! sessions, and data that programs have written.
 //!
-//! For each file, this first finishes the updates of chunks that the previous process has begun, because a storage node may still
-//! run them. Then the data that was not sent goes into the buffer of this process. Only after that programs can use the file
-//! again.
+//! For each file, this first finishes the updates of chunks that the previous process has begun,
+//! because a storage node may still run them. Then the data that was not sent goes into the buffer
+//! of this process. Only after that programs can use the file again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -76,7 +76,8 @@ struct Left {
     closed: Vec<Arc<FileHandle>>,
     updates: Vec<BegunUpdate>,
     runs: Vec<Found<RunRecord>>,
-    /// When their data counts as written. This is from before the first term, so that it lies before a cut that the server reports then.
+    /// When their data counts as written. This is from before the first term, so that it lies
+    /// before a cut that the server reports then.
     written: Instant,
     _resuming: Option<OwnedRwLockWriteGuard<()>>,
     truncation: Option<OwnedRwLockWriteGuard<()>>,
@@ -306,7 +307,8 @@ impl Takeover {
 
     async fn take_over_file(&self, mut left: Left, repeated: &BTreeSet<u64>) {
         let file = left.file.clone();
-        // If the locks of the file are lost, everything that was written under them is given up (protocol M7).
+        // If the locks of the file are lost, everything that was written under them is given up
+        // (protocol M7).
         let losses = self.ctx.lock_table.losses(file.inode);
         let losses = losses.unwrap_or_else(|| self.ctx.losses());
         file.buffered_at.store(losses, Ordering::Relaxed);
@@ -360,7 +362,8 @@ impl Takeover {
         others: &[BegunUpdate],
     ) -> Finished {
         let (file, mut finished) = (&left.file, Finished::default());
-        // They replace nothing. Only their tags say whether they have run, so without them the bytes could be appended twice.
+        // They replace nothing. Only their tags say whether they have run, so without them the
+        // bytes could be appended twice.
         let appending = self.writes.while_locked(file, async {
             finished = self.finish(appends).await;
             Ok(())
@@ -421,8 +424,8 @@ impl Takeover {
         })
     }
 
-    /// Sends the rest of appended bytes. They keep their record until they are in the file, because they must not be there
-    /// twice.
+    /// Sends the rest of appended bytes. They keep their record until they are in the file, because
+    /// they must not be there twice.
     async fn take_over_appended(
         &self,
         file: &Arc<OpenFile>,
@@ -466,8 +469,8 @@ impl Takeover {
 
     /// Takes written bytes into the buffer of this process.
     ///
-    /// The old records stay valid until all new ones are. If this process dies before that, the next process applies both in
-    /// their order, and the result is the same.
+    /// The old records stay valid until all new ones are. If this process dies before that, the
+    /// next process applies both in their order, and the result is the same.
     fn take_over_written(
         &self,
         file: &Arc<OpenFile>,

@@ -1,4 +1,5 @@
-//! The operations on open files: what they ask of the servers, in which order, and what they return.
+//! The operations on open files: what they ask of the servers, in which order, and what they
+//! return.
 
 mod appends;
 mod buffered;

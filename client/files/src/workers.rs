@@ -1,6 +1,7 @@
-//! The worker that reports the lengths of files that are being written, every second (protocol L3), so that others see the files
-//! grow, and little has to be determined from the chains when this client dies. Also checks the free space of the
-//! cluster while programs write (protocol B6), gives back spare bytes (QU5), and reports what programs have read of data sets (DS19).
+//! The worker that reports the lengths of files that are being written, every second (protocol L3),
+//! so that others see the files grow, and little has to be determined from the chains when this
+//! client dies. Also checks the free space of the cluster while programs write (protocol B6), gives
+//! back spare bytes (QU5), and reports what programs have read of data sets (DS19).
 
 use std::{sync::Weak, time::Duration};
 

@@ -1,13 +1,14 @@
-//! Write-behind: `write` returns when the bytes are in a buffer of this process, and they are sent to the chains soon
-//! after (protocol B1 to B6).
+//! Write-behind: `write` returns when the bytes are in a buffer of this process, and they are sent
+//! to the chains soon after (protocol B1 to B6).
 //!
-//! **If this process dies and no other one takes over, bytes that were not sent yet are lost.** `fsync` and everything else by which
-//! programs make sure that others see their data wait for the chains first (`write_back`), and then for the length. If no other client uses
-//! the file, `close` and locks do not wait (protocol LE9 and LE10).
+//! **If this process dies and no other one takes over, bytes that were not sent yet are lost.**
+//! `fsync` and everything else by which programs make sure that others see their data wait for the
+//! chains first (`write_back`), and then for the length. If no other client uses the file, `close`
+//! and locks do not wait (protocol LE9 and LE10).
 //!
-//! A complete segment is sent at once, several in parallel. A task that runs while there is data sends the rest after a
-//! short time. An update is repeated until its outcome is known, so the bytes stay in the buffer during an outage, and
-//! writers wait for space in it.
+//! A complete segment is sent at once, several in parallel. A task that runs while there is data
+//! sends the rest after a short time. An update is repeated until its outcome is known, so the
+//! bytes stay in the buffer during an outage, and writers wait for space in it.
 
 pub(crate) mod append;
 pub(crate) mod append_border;
@@ -85,8 +86,8 @@ struct Buffered {
 impl WriteBehind {
     /// Whether a file that uses `memory` may take `bytes` more.
     ///
-    /// It may never have more than the space that is left for all others. So files whose chains are away cannot use up
-    /// the buffer, however many they are.
+    /// It may never have more than the space that is left for all others. So files whose chains are
+    /// away cannot use up the buffer, however many they are.
     fn admits(&self, memory: usize, bytes: usize) -> bool {
         let left = TOTAL_BYTES_MAX.saturating_sub(self.memory.load(Ordering::Relaxed));
         memory + bytes <= FILE_BYTES_MAX.min(left)
@@ -150,7 +151,8 @@ impl Writes {
         }
     }
 
-    /// Takes bytes into the buffer of a file. Returns them if there is no space, or if the range is invalid.
+    /// Takes bytes into the buffer of a file. Returns them if there is no space, or if the range is
+    /// invalid.
     pub(crate) fn buffer<'a>(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -169,7 +171,8 @@ impl Writes {
         let mut space = self.memory_for(file.inode, request);
         // Made before the lock is taken, which other writers need.
         let appended = origin.filter(|_| appends).map(Origin::appended);
-        // A snapshot waits for buffered data only if the server knows that the file is written (protocol LY6).
+        // A snapshot waits for buffered data only if the server knows that the file is written
+        // (protocol LY6).
         if check_end(&file.layout, offset, bytes).is_err()
             || !file.layout.is_valid()
             || file.top().is_none() && !self.ctx.env().makes_mistake(Mistake::BufferWithoutTop)
@@ -196,12 +199,13 @@ impl Writes {
             if !buffer.accepts(bytes, appends) || !behind.admits(memory, bytes) {
                 return Err(source);
             }
-            // A page of a mapping may be older than the lease. A close that has begun to give it back may not wait for these bytes, and one
-            // that begins later finds them.
+            // A page of a mapping may be older than the lease. A close that has begun to give it
+            // back may not wait for these bytes, and one that begins later finds them.
             space.is_leased = has_lease && !is_mapped && file.state.get(|it| it.holds_lease());
             if appends {
                 let is_kept = buffer.append(space, offset, source, now);
-                // While the buffer is locked, its bytes cannot be sent. So the next process finds either this or the bytes.
+                // While the buffer is locked, its bytes cannot be sent. So the next process finds
+                // either this or the bytes.
                 if let Some(appended) = appended.filter(|_| is_kept) {
                     appended.set(bytes as u64);
                 }
@@ -234,7 +238,8 @@ impl Writes {
         Ok(())
     }
 
-    /// The buffered bytes of a range, and which parts of the range they are. `None` if there are none.
+    /// The buffered bytes of a range, and which parts of the range they are. `None` if there are
+    /// none.
     pub(crate) fn buffered(
         &self,
         file: &OpenFile,
@@ -262,10 +267,12 @@ impl Writes {
         self.behind.count(before, now);
     }
 
-    /// Waits until everything that was written to a file before this call is on the chains, or has failed.
+    /// Waits until everything that was written to a file before this call is on the chains, or has
+    /// failed.
     ///
     /// # Errors
-    /// When that takes longer than the operation may, or the key of this client is not accepted. The data stays in the buffer.
+    /// When that takes longer than the operation may, or the key of this client is not accepted.
+    /// The data stays in the buffer.
     pub(crate) async fn write_back(self: &Arc<Self>, file: &Arc<OpenFile>) -> Result<(), Status> {
         if file.buffer.lock().is_empty() {
             return Ok(());

@@ -7,7 +7,8 @@ use types::inode::{FileKind, Inode, InodeData, SpecialKind, signed};
 /// The unit of `st_blocks`.
 const SECTOR: u64 = 512;
 
-/// Becomes a tuple, from which the Python side makes an `os.stat_result`. Times are in nanoseconds since 1970.
+/// Becomes a tuple, from which the Python side makes an `os.stat_result`. Times are in nanoseconds
+/// since 1970.
 #[derive(Debug, IntoPyObject)]
 pub(crate) struct Attributes(
     /// `st_mode`.

@@ -1,11 +1,12 @@
-//! The class `penstock._core.Batches`: values under keys, for the key-value caches of inference engines.
+//! The class `penstock._core.Batches`: values under keys, for the key-value caches of inference
+//! engines.
 //!
-//! Each value is a file in one directory. The file gets its name when it is complete, so that a reader never finds a
-//! part of a value (protocol TR7).
+//! Each value is a file in one directory. The file gets its name when it is complete, so that a
+//! reader never finds a part of a value (protocol TR7).
 //!
-//! A call submits a batch and returns at once. When a batch has ended, an eventfd becomes readable, and
-//! `drain_completions` returns the result. The buffers of a batch are released by threads of Python only, because that
-//! needs the global interpreter lock.
+//! A call submits a batch and returns at once. When a batch has ended, an eventfd becomes readable,
+//! and `drain_completions` returns the result. The buffers of a batch are released by threads of
+//! Python only, because that needs the global interpreter lock.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +46,8 @@ use crate::{
 
 /// The memory that the values of all operations under way may use, in units of `UNIT_BYTES`.
 const UNITS_MAX: usize = 256;
-/// An operation counts as at least this much. So `UNITS_MAX` operations are under way at the same time at most.
+/// An operation counts as at least this much. So `UNITS_MAX` operations are under way at the same
+/// time at most.
 const UNIT_BYTES: usize = 1 << 20;
 /// One operation counts as at most this many units: larger values are transferred in pieces.
 const VALUE_UNITS_MAX: usize = 64;
@@ -61,7 +63,8 @@ const READABLE_EVERY: Duration = Duration::from_millis(200);
 pub(crate) struct Batches {
     store: Arc<Store>,
     last_batch: AtomicU64,
-    /// The buffers of batches whose result Python does not have. Locked only by threads that hold the GIL.
+    /// The buffers of batches whose result Python does not have. Locked only by threads that hold
+    /// the GIL.
     buffers: Mutex<BTreeMap<u64, Buffers>>,
     is_closed: AtomicBool,
 }
@@ -89,7 +92,8 @@ struct Store {
     under_way: watch::Sender<usize>,
 }
 
-/// The number of a batch, whether all of it succeeded, the first error, and whether each key succeeded or was found.
+/// The number of a batch, whether all of it succeeded, the first error, and whether each key
+/// succeeded or was found.
 type Completion = (u64, bool, String, Vec<bool>);
 
 /// An operation on a key.
@@ -111,8 +115,8 @@ enum Job {
 
 #[pymethods]
 impl Batches {
-    /// Values are stored in `directory`, which is created if it does not exist. With `overwrites`, a value replaces an
-    /// earlier one under the same key. Otherwise the earlier one stays.
+    /// Values are stored in `directory`, which is created if it does not exist. With `overwrites`,
+    /// a value replaces an earlier one under the same key. Otherwise the earlier one stays.
     #[new]
     fn new(
         py: Python<'_>,
@@ -175,7 +179,8 @@ impl Batches {
         self.submit(work, Buffers::Target(memories))
     }
 
-    /// Stores the content of `buffers` under `keys`. The buffers must not change until the batch has ended.
+    /// Stores the content of `buffers` under `keys`. The buffers must not change until the batch
+    /// has ended.
     fn submit_batch_set(&self, keys: Vec<String>, buffers: Vec<Bound<'_, PyAny>>) -> PyResult<u64> {
         check_lengths(&keys, &buffers)?;
         let memories = buffers.iter().map(Memory::of);
@@ -438,7 +443,8 @@ impl Store {
         )
     }
 
-    /// Takes the result of a lookup. An engine reads what it has found a moment later, so a cache counts this as a use (protocol TR6).
+    /// Takes the result of a lookup. An engine reads what it has found a moment later, so a cache
+    /// counts this as a use (protocol TR6).
     fn note(&self, found: Result<Inode, Status>) -> Result<Inode, Status> {
         let files = &self.connection.files;
         let found = match found {

@@ -1,7 +1,7 @@
 //! A cluster that a program uses, and the connection of this process to it.
 //!
-//! A process connects when it needs the cluster for the first time. So the child of a fork, and a process that has got
-//! an object by `pickle`, connect by themselves.
+//! A process connects when it needs the cluster for the first time. So the child of a fork, and a
+//! process that has got an object by `pickle`, connect by themselves.
 
 use std::{
     collections::BTreeMap,
@@ -30,8 +30,9 @@ use crate::{
 const DEFAULT_UMASK: u32 = 0o022;
 /// How long the name of a directory is used again.
 const DIRECTORY_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(1);
-/// Unused buffers that are kept. This is what large reads, writes and batches of values have under way at most. With less, they
-/// would free and allocate buffers all the time, and spend more time on page faults than on their data (protocol TR12).
+/// Unused buffers that are kept. This is what large reads, writes and batches of values have under
+/// way at most. With less, they would free and allocate buffers all the time, and spend more time
+/// on page faults than on their data (protocol TR12).
 const FREE_BUFFER_BYTES: usize = 256 << 20;
 
 /// A process that was forked has the connections of its parent too.
@@ -41,8 +42,8 @@ struct ConnectionId {
     number: u64,
 }
 
-/// The connections that were not ended yet, by process and number. Those of other processes are copies that a fork has
-/// made.
+/// The connections that were not ended yet, by process and number. Those of other processes are
+/// copies that a fork has made.
 static CONNECTED: Mutex<BTreeMap<ConnectionId, FileSystem>> = Mutex::new(BTreeMap::new());
 static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
 
@@ -105,7 +106,8 @@ impl Cluster {
         let here = connection.as_mut().filter(|it| it.threads.is_here())?;
         let user = client::user_of_process();
         if here.user != user {
-            // The process has changed its user, which may not have the right to use the same directories.
+            // The process has changed its user, which may not have the right to use the same
+            // directories.
             here.forget_directories();
             here.user = user;
         }
@@ -177,7 +179,8 @@ impl Connection {
         }
     }
 
-    /// Resolves a path. Names of directories that another client has changed can be stale for a second (protocol F2).
+    /// Resolves a path. Names of directories that another client has changed can be stale for a
+    /// second (protocol F2).
     pub(crate) async fn locate(&self, path: &[u8], last: LastName) -> Result<Location, Status> {
         self.files.locate(&self.user, path, last).await
     }

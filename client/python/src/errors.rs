@@ -5,8 +5,8 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _};
 use pyo3::{exceptions::PyOSError, prelude::*};
 use types::status::Status;
 
-/// The exception for a failed operation: `OSError`, or the class below it that belongs to the errno, for example
-/// `FileNotFoundError`.
+/// The exception for a failed operation: `OSError`, or the class below it that belongs to the
+/// errno, for example `FileNotFoundError`.
 pub(crate) fn os_error(status: &Status) -> PyErr {
     PyOSError::new_err((files::errno(status.code), status.message.clone()))
 }

@@ -95,7 +95,8 @@ impl File {
         let opened = connection.run(py, opening)?;
         let handle = opened.map_err(|status| os_error(&status))?.handle;
         let open = Open { connection, handle };
-        // Another thread may have done the same. Both handles work, and closing the client closes the other one.
+        // Another thread may have done the same. Both handles work, and closing the client closes
+        // the other one.
         *self.open.lock() = Some(open.clone());
         Ok(open)
     }
@@ -178,8 +179,8 @@ impl File {
         Self::run(py, &open, open.connection.files.sync(open.handle))
     }
 
-    /// Waits until everything that was written is on the storage nodes, and closes the file. Does nothing the second
-    /// time.
+    /// Waits until everything that was written is on the storage nodes, and closes the file. Does
+    /// nothing the second time.
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         let open = self.open.lock().take();
         let Some(open) = open.filter(|open| open.connection.threads.is_here()) else {

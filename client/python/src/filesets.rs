@@ -1,4 +1,5 @@
-//! The class `penstock._core.Filesets`: snapshots, clones and the trash. Paths are absolute, and have no `..`.
+//! The class `penstock._core.Filesets`: snapshots, clones and the trash. Paths are absolute, and
+//! have no `..`.
 
 use std::{
     ffi::OsString,
@@ -25,7 +26,8 @@ pub(crate) struct Filesets(Arc<Cluster>);
 
 /// The name, the time in nanoseconds, the user who has taken it, and whether the schedule has.
 type Snapshot = (OsString, u64, u32, bool);
-/// The path, whether it is a directory, the length, the time of the removal in nanoseconds, and the user who has removed it.
+/// The path, whether it is a directory, the length, the time of the removal in nanoseconds, and the
+/// user who has removed it.
 type Trashed = (OsString, bool, u64, u64, u32);
 
 fn snapshot(it: SnapshotInfo) -> Snapshot {

@@ -1,14 +1,16 @@
 //! The compiled part of the Python package `penstock`, which is the module `penstock._core`.
 //!
-//! The Python side (`client/python/modules`) has the classes that programs use. It is small, and this part does the work:
-//! operations on the cluster through the file layer (crate `files`), and rings for the module `hf3fs_py_usrbio`.
+//! The Python side (`client/python/modules`) has the classes that programs use. It is small, and
+//! this part does the work: operations on the cluster through the file layer (crate `files`), and
+//! rings for the module `hf3fs_py_usrbio`.
 //!
-//! The global interpreter lock (GIL) is released during all operations that wait for a server or a mount process. The
-//! exception is `ioring.prepare`, which asks the mount process when a ring uses memory for the first time, or when the
-//! child of a fork uses a registered file of its parent for the first time.
+//! The global interpreter lock (GIL) is released during all operations that wait for a server or a
+//! mount process. The exception is `ioring.prepare`, which asks the mount process when a ring uses
+//! memory for the first time, or when the child of a fork uses a registered file of its parent for
+//! the first time.
 //!
-//! After a fork, the child connects by itself, and does not touch the threads and connections of its parent (`threads`,
-//! `local`, `pause`). It must make its own rings.
+//! After a fork, the child connects by itself, and does not touch the threads and connections of
+//! its parent (`threads`, `local`, `pause`). It must make its own rings.
 
 mod attributes;
 mod batches;

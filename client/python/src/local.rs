@@ -2,8 +2,8 @@
 
 use std::{ops::Deref, process};
 
-/// A value that belongs to the process that made it. After a fork, the child has a copy, but never frees it: that could
-/// wake threads of the parent, because both processes share their descriptors.
+/// A value that belongs to the process that made it. After a fork, the child has a copy, but never
+/// frees it: that could wake threads of the parent, because both processes share their descriptors.
 #[derive(Clone, Debug)]
 pub(crate) struct Local<T: 'static> {
     process: u32,

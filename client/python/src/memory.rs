@@ -1,8 +1,8 @@
 //! Memory of Python objects that support the buffer protocol.
 //!
-//! The memory cannot be freed or moved while one of these values exists. Other threads of the program could change it,
-//! as they could during `readinto` of Python's own files. The result would be mixed bytes and nothing worse, because
-//! all values of a byte are valid.
+//! The memory cannot be freed or moved while one of these values exists. Other threads of the
+//! program could change it, as they could during `readinto` of Python's own files. The result would
+//! be mixed bytes and nothing worse, because all values of a byte are valid.
 
 use std::slice;
 
@@ -77,8 +77,8 @@ impl MemoryMut {
         if self.0.len_bytes() == 0 {
             return &mut [];
         }
-        // SAFETY: as in `Memory::bytes`. The memory is writable, and `check_apart` or `&mut self` excludes other
-        // references of ours.
+        // SAFETY: as in `Memory::bytes`. The memory is writable, and `check_apart` or `&mut self`
+        // excludes other references of ours.
         unsafe { slice::from_raw_parts_mut(self.0.buf_ptr().cast(), self.0.len_bytes()) }
     }
 }
@@ -105,8 +105,8 @@ pub(crate) fn contiguous(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer>
     }
 }
 
-/// Arrays of `ctypes` have no strides, and single values have no shape either. PyO3 needs both, and a `memoryview` adds
-/// them (protocol TR9).
+/// Arrays of `ctypes` have no strides, and single values have no shape either. PyO3 needs both, and
+/// a `memoryview` adds them (protocol TR9).
 fn through_view(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
     let view = PyMemoryView::from(object)?.into_any();
     match view.getattr("ndim")?.extract::<usize>()? {
@@ -139,7 +139,8 @@ impl NewBytes {
     /// # Errors
     /// `MemoryError`.
     pub(crate) fn new(py: Python<'_>, length: usize) -> PyResult<Self> {
-        // `bytes(length)` gets its zeros from calloc(3), which does not touch the pages of a large allocation.
+        // `bytes(length)` gets its zeros from calloc(3), which does not touch the pages of a large
+        // allocation.
         let zeros = py.get_type::<PyBytes>().call1((length,))?;
         let mut new = Self(zeros.cast_into::<PyBytes>()?.unbind());
         prefer_huge_pages(new.bytes(py));
@@ -148,8 +149,8 @@ impl NewBytes {
 
     pub(crate) fn bytes(&mut self, py: Python<'_>) -> &mut [u8] {
         let length = self.0.as_bytes(py).len();
-        // SAFETY: Python allows changes of a new `bytes` object that no other code can access. It has `length` bytes,
-        // which are initialized, and lives as long as `self`.
+        // SAFETY: Python allows changes of a new `bytes` object that no other code can access. It
+        // has `length` bytes, which are initialized, and lives as long as `self`.
         unsafe {
             let start = ffi::PyBytes_AsString(self.0.as_ptr());
             slice::from_raw_parts_mut(start.cast(), length)
@@ -167,8 +168,8 @@ impl NewBytes {
     }
 }
 
-/// Most of the time of a large read into new memory is spent on page faults. With huge pages there are 512 times fewer
-/// (protocol TR12).
+/// Most of the time of a large read into new memory is spent on page faults. With huge pages there
+/// are 512 times fewer (protocol TR12).
 fn prefer_huge_pages(memory: &mut [u8]) {
     let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
     let aligned = memory.get_mut(start..).unwrap_or_default();
@@ -184,6 +185,7 @@ fn prefer_huge_pages(memory: &mut [u8]) {
 
 /// Lets transports write to the memory of Python's objects.
 pub(crate) fn lending() -> Lending {
-    // SAFETY: this crate drops each future of a read, or leaks it together with its buffers (`Batches::close`).
+    // SAFETY: this crate drops each future of a read, or leaks it together with its buffers
+    // (`Batches::close`).
     unsafe { Lending::new() }
 }

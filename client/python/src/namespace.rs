@@ -1,5 +1,5 @@
-//! The class `penstock._core.Cluster`: operations on paths. Paths are `bytes`, because Linux does not define an
-//! encoding.
+//! The class `penstock._core.Cluster`: operations on paths. Paths are `bytes`, because Linux does
+//! not define an encoding.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, sync::Arc};
 
@@ -30,7 +30,8 @@ pub(crate) struct Namespace {
     pub(crate) cluster: Arc<Cluster>,
 }
 
-/// The name of an entry, the part of `st_mode` that says what it is, and its attributes if they were asked for.
+/// The name of an entry, the part of `st_mode` that says what it is, and its attributes if they
+/// were asked for.
 type Entry = (OsString, u32, Option<Attributes>);
 
 impl Namespace {
@@ -98,7 +99,8 @@ impl Namespace {
         self.on_path(py, path, |it| async move { mkdir(&it, path, mode).await })
     }
 
-    /// Creates a directory and those above it that are missing. Returns whether the last one is new.
+    /// Creates a directory and those above it that are missing. Returns whether the last one is
+    /// new.
     fn makedirs(&self, py: Python<'_>, path: &[u8], mode: u32) -> PyResult<bool> {
         self.on_path(py, path, |it| async move {
             make_directories(&it, path, mode).await
@@ -130,7 +132,8 @@ impl Namespace {
         })
     }
 
-    /// Lets the movers store the files of a data set. Returns the files, their bytes, and the bytes that are here, found no room, or have changed.
+    /// Lets the movers store the files of a data set. Returns the files, their bytes, and the bytes
+    /// that are here, found no room, or have changed.
     fn load(&self, py: Python<'_>, path: &str) -> PyResult<[u64; 5]> {
         let it = self.cluster.connection(py)?;
         let loaded = it
@@ -146,7 +149,8 @@ impl Namespace {
         ])
     }
 
-    /// Lists a part of a bucket again. Returns the numbers of new, changed and vanished objects, and of those without a file.
+    /// Lists a part of a bucket again. Returns the numbers of new, changed and vanished objects,
+    /// and of those without a file.
     fn refresh(&self, py: Python<'_>, path: &str) -> PyResult<[u64; 4]> {
         let it = self.cluster.connection(py)?;
         let listing = it.threads.wait(
@@ -160,7 +164,8 @@ impl Namespace {
         Ok([it.added, it.changed, it.vanished, it.left_out])
     }
 
-    /// Waits until files are in the bucket. Returns their number, and the keys of what is not uploaded.
+    /// Waits until files are in the bucket. Returns their number, and the keys of what is not
+    /// uploaded.
     fn wait_for_upload(&self, py: Python<'_>, path: &str) -> PyResult<(u64, Vec<String>)> {
         let it = self.cluster.connection(py)?;
         let arrived = it.threads.wait(
@@ -223,7 +228,8 @@ impl Namespace {
         })
     }
 
-    /// Forgets which directories paths have led to, so that the next operation sees all renames of other clients.
+    /// Forgets which directories paths have led to, so that the next operation sees all renames of
+    /// other clients.
     fn forget_directories(&self, py: Python<'_>) -> PyResult<()> {
         self.cluster.connection(py)?.forget_directories();
         Ok(())
@@ -236,11 +242,11 @@ impl Namespace {
         file.map_err(|status| path_error(&status, path))
     }
 
-    /// Reads ranges of files, all at the same time. Returns `bytes` for each range, or the exception that it has
-    /// caused.
+    /// Reads ranges of files, all at the same time. Returns `bytes` for each range, or the
+    /// exception that it has caused.
     ///
-    /// A range is a path or a file, a start and an end. Negative numbers count from the end of the file, and `None`
-    /// stands for the start and the end of the file.
+    /// A range is a path or a file, a start and an end. Negative numbers count from the end of the
+    /// file, and `None` stands for the start and the end of the file.
     fn read_ranges(
         &self,
         py: Python<'_>,
@@ -249,8 +255,8 @@ impl Namespace {
         ranges::read(py, &self.cluster, ranges)
     }
 
-    /// Reads ranges of files into buffers, all at the same time. Returns the number of bytes for each range, or the
-    /// exception that it has caused.
+    /// Reads ranges of files into buffers, all at the same time. Returns the number of bytes for
+    /// each range, or the exception that it has caused.
     ///
     /// A range is a path or a file, an offset, and a buffer, which is as long as the range.
     fn read_ranges_into(

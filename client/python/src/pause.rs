@@ -1,11 +1,12 @@
 //! Stops all threads of the client while the process forks.
 //!
-//! A fork copies the memory of the process, but only one thread. If another thread holds a lock at this moment, nothing
-//! releases it in the child. The child never uses the client of its parent, but some locks belong to the whole process,
-//! such as that of standard error. So each thread stops between two steps, where it holds no lock.
+//! A fork copies the memory of the process, but only one thread. If another thread holds a lock at
+//! this moment, nothing releases it in the child. The child never uses the client of its parent,
+//! but some locks belong to the whole process, such as that of standard error. So each thread stops
+//! between two steps, where it holds no lock.
 //!
-//! This module uses the locks of the standard library. Those of `common::sync` keep waiting threads in a table of the
-//! process, which has locks too.
+//! This module uses the locks of the standard library. Those of `common::sync` keep waiting threads
+//! in a table of the process, which has locks too.
 #![allow(
     clippy::disallowed_types,
     reason = "the module documentation gives the reason"
@@ -16,7 +17,8 @@ use std::{
     time::Duration,
 };
 
-/// How long a fork waits for the threads. They need less than a millisecond, unless the machine is overloaded.
+/// How long a fork waits for the threads. They need less than a millisecond, unless the machine is
+/// overloaded.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
 /// The threads pass this barrier before each step.
@@ -85,8 +87,8 @@ impl StepBarrier {
         self.lock().is_closed = true;
     }
 
-    /// Waits until no step is under way, and `threads` threads of the runtime have stopped. Returns false if that takes
-    /// too long.
+    /// Waits until no step is under way, and `threads` threads of the runtime have stopped. Returns
+    /// false if that takes too long.
     pub(crate) fn wait_until_still(&self, threads: usize) -> bool {
         let moves = |state: &mut BarrierState| state.steps > 0 || state.stopped < threads;
         let waited = self

@@ -1,11 +1,11 @@
 //! The threads that do the work of the client, and how threads of Python wait for it.
 //!
-//! Each process has its own. After a fork, the child has none of the threads of its parent, but a copy of their data.
-//! It starts new ones and leaves the copy as it is: freeing it could wake the threads of the parent, because both
-//! processes share its descriptors.
+//! Each process has its own. After a fork, the child has none of the threads of its parent, but a
+//! copy of their data. It starts new ones and leaves the copy as it is: freeing it could wake the
+//! threads of the parent, because both processes share its descriptors.
 //!
-//! The global interpreter lock (GIL) is released while a thread waits. The threads here never take it. So Python can
-//! hold it while it waits for them, which it does when it forks.
+//! The global interpreter lock (GIL) is released while a thread waits. The threads here never take
+//! it. So Python can hold it while it waits for them, which it does when it forks.
 
 use std::{
     pin::{Pin, pin},
@@ -30,8 +30,8 @@ const THREADS_MAX: usize = 8;
 /// How often a thread that waits lets Python handle signals, such as Ctrl-C.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Those of the process that called `threads` last. Locked only by threads that hold the GIL, so it is never locked
-/// while Python forks.
+/// Those of the process that called `threads` last. Locked only by threads that hold the GIL, so it
+/// is never locked while Python forks.
 static CURRENT: Mutex<Option<&'static Threads>> = Mutex::new(None);
 
 /// The threads of one process. They are never freed.
@@ -68,7 +68,8 @@ pub(crate) fn pause_threads(_py: Python<'_>) {
     }
 }
 
-/// Python calls this in the parent process after it has forked. The child starts threads of its own.
+/// Python calls this in the parent process after it has forked. The child starts threads of its
+/// own.
 #[pyfunction]
 pub(crate) fn resume_threads(_py: Python<'_>) {
     if let Some(threads) = existing() {
@@ -118,7 +119,8 @@ impl Threads {
     /// Waits for the result of `future`. Other threads of Python run meanwhile.
     ///
     /// # Errors
-    /// When a signal handler raises an exception, such as `KeyboardInterrupt`. The future is dropped then.
+    /// When a signal handler raises an exception, such as `KeyboardInterrupt`. The future is
+    /// dropped then.
     pub(crate) fn wait<F>(&self, py: Python<'_>, future: F) -> PyResult<F::Output>
     where
         F: Future<Output: Send> + Send,

@@ -1,5 +1,5 @@
-//! The classes and functions of the module `hf3fs_py_usrbio`, with the names and the behaviour that programs for 3FS
-//! expect.
+//! The classes and functions of the module `hf3fs_py_usrbio`, with the names and the behaviour that
+//! programs for 3FS expect.
 
 mod files;
 mod ioring;

@@ -40,7 +40,8 @@ pub(crate) struct Connection {
     asking: Lock<u64>,
     /// The secret id of the session.
     pub(crate) id: [u8; 16],
-    /// Differs from the keys of all other connections that this process can have used, also before a fork.
+    /// Differs from the keys of all other connections that this process can have used, also before
+    /// a fork.
     pub(crate) key: u32,
     /// The process that opened the connection. After a fork, the child must not use it.
     process: Pid,

@@ -15,11 +15,12 @@ use crate::{
     },
 };
 
-/// An open file of a mount that rings can read and write, with the rights of the descriptor that was registered.
+/// An open file of a mount that rings can read and write, with the rights of the descriptor that
+/// was registered.
 ///
-/// The file stays open for rings when the program closes the descriptor, until this is dropped. **Keep this until
-/// [`Ring::wait`](crate::Ring::wait) has returned all I/Os that use it.** The daemon may not have taken them before,
-/// and then they fail with `-EBADF`.
+/// The file stays open for rings when the program closes the descriptor, until this is dropped.
+/// **Keep this until [`Ring::wait`](crate::Ring::wait) has returned all I/Os that use it.** The
+/// daemon may not have taken them before, and then they fail with `-EBADF`.
 #[derive(Debug)]
 pub struct File {
     connection: Arc<Connection>,

@@ -1,8 +1,10 @@
-//! The numbers of I/Os that are not in use. One thread takes numbers while another one gives them back, without a lock.
+//! The numbers of I/Os that are not in use. One thread takes numbers while another one gives them
+//! back, without a lock.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A queue of numbers. Threads that take at the same time, or give back at the same time, get wrong numbers.
+/// A queue of numbers. Threads that take at the same time, or give back at the same time, get wrong
+/// numbers.
 #[derive(Debug)]
 pub(crate) struct FreeIds {
     /// A power of two of slots, and at least as many as there are numbers.

@@ -1,8 +1,8 @@
 //! Reads and writes the files of a Penstock mount without system calls for each I/O.
 //!
-//! A program prepares I/Os in a [`Ring`], and the process of the mount (the daemon) performs them. Data travels through
-//! shared [`Memory`]. [`Session`] connects a program to a mount. A [`File`] is an open descriptor that is registered
-//! with the daemon.
+//! A program prepares I/Os in a [`Ring`], and the process of the mount (the daemon) performs them.
+//! Data travels through shared [`Memory`]. [`Session`] connects a program to a mount. A [`File`] is
+//! an open descriptor that is registered with the daemon.
 //!
 //! ```no_run
 //! use std::{fs, os::fd::AsFd, path::Path};
@@ -36,17 +36,17 @@
 //! ```
 //!
 //! # Errors
-//! All errors are [`Errno`]. If the daemon ends, unfinished I/Os complete with `-ENOTCONN`, and later calls return
-//! [`Errno::NOTCONN`]. Nothing waits longer than until its process has ended.
+//! All errors are [`Errno`]. If the daemon ends, unfinished I/Os complete with `-ENOTCONN`, and
+//! later calls return [`Errno::NOTCONN`]. Nothing waits longer than until its process has ended.
 //!
 //! # Processes
-//! All objects belong to the process that made them. After `fork`, the child opens a session of its own with the same
-//! functions. It can use inherited [`Memory`] in its own rings, but the first use there needs the id of the memory: the
-//! parent must still have the memory, and must not have called [`Memory::forget_id`]. Rings and files cannot be used by
-//! two processes.
+//! All objects belong to the process that made them. After `fork`, the child opens a session of its
+//! own with the same functions. It can use inherited [`Memory`] in its own rings, but the first use
+//! there needs the id of the memory: the parent must still have the memory, and must not have
+//! called [`Memory::forget_id`]. Rings and files cannot be used by two processes.
 //!
-//! The daemon does not trust the program, and the program does not trust the daemon: nothing that another process
-//! writes can make this crate panic or access memory outside of its mappings.
+//! The daemon does not trust the program, and the program does not trust the daemon: nothing that
+//! another process writes can make this crate panic or access memory outside of its mappings.
 #![warn(missing_docs)]
 
 pub mod mount_points;

@@ -23,21 +23,22 @@ use crate::{
 
 /// Memory that a program shares with the daemon. All rings of the program can use it.
 ///
-/// The daemon reads and writes it while I/Os are under way, so the program must not use these bytes until
-/// [`Ring::wait`](crate::Ring::wait) has returned the I/O. Dropping the memory unmaps it, and I/Os that the daemon has
-/// not taken yet fail with `-EFAULT`.
+/// The daemon reads and writes it while I/Os are under way, so the program must not use these bytes
+/// until [`Ring::wait`](crate::Ring::wait) has returned the I/O. Dropping the memory unmaps it, and
+/// I/Os that the daemon has not taken yet fail with `-EFAULT`.
 #[derive(Debug)]
 pub struct Memory {
     id: MemoryId,
     base: NonNull<u8>,
     size: usize,
-    /// If the program has mapped the memory by itself, this is a second mapping, which is made at the first use. Reads keep it until they are
-    /// verified.
+    /// If the program has mapped the memory by itself, this is a second mapping, which is made at
+    /// the first use. Reads keep it until they are verified.
     mapping: OnceLock<Arc<Mapping>>,
     is_wrapped: bool,
     /// Known to be sealed against shrinking, so that the daemon verifies all bytes.
     is_sealed: bool,
-    /// The connection that has used the memory last, and the number of the memory there: `key << 32 | number`.
+    /// The connection that has used the memory last, and the number of the memory there:
+    /// `key << 32 | number`.
     last: AtomicU64,
     /// The number of the memory for each connection.
     registrations: PerProcess<Vec<(Arc<Connection>, u32)>>,
@@ -49,7 +50,8 @@ unsafe impl Send for Memory {}
 unsafe impl Sync for Memory {}
 
 impl Memory {
-    /// Allocates memory. The daemon makes its file, so that it need not accept descriptors of programs.
+    /// Allocates memory. The daemon makes its file, so that it need not accept descriptors of
+    /// programs.
     pub(crate) fn allocate(
         connection: &Arc<Connection>,
         size: usize,
@@ -100,7 +102,8 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Memory that the program has mapped and registered by itself. The daemon is asked for it at the first use.
+    /// Memory that the program has mapped and registered by itself. The daemon is asked for it at
+    /// the first use.
     pub(crate) fn wrap(base: NonNull<u8>, id: MemoryId, size: usize) -> Self {
         Self::new(id, base, size, None)
     }
@@ -136,10 +139,12 @@ impl Memory {
         self.size
     }
 
-    /// Copies bytes out of the memory. This is slower than a copy through [`base`](Self::base), but safe.
+    /// Copies bytes out of the memory. This is slower than a copy through [`base`](Self::base), but
+    /// safe.
     ///
     /// # Errors
-    /// [`Errno::INVAL`] when the range is not inside of the memory, or the program has mapped the memory by itself.
+    /// [`Errno::INVAL`] when the range is not inside of the memory, or the program has mapped the
+    /// memory by itself.
     pub fn read(&self, offset: usize, bytes: &mut [u8]) -> Result<(), Errno> {
         let mapping = self.mapping_of(offset, bytes.len())?;
         let shared = mapping.bytes(offset, bytes.len());
@@ -172,13 +177,14 @@ impl Memory {
             .ok_or(Errno::INVAL)
     }
 
-    /// A mapping of the memory, unless the daemon verifies its bytes. To be called after `number_in`.
+    /// A mapping of the memory, unless the daemon verifies its bytes. To be called after
+    /// `number_in`.
     pub(crate) fn to_verify(&self) -> Option<Arc<Mapping>> {
         self.mapping.get().filter(|_| !self.is_sealed).cloned()
     }
 
-    /// Makes the id unknown, so that no other process can open the memory with it. Processes that have opened it keep
-    /// it.
+    /// Makes the id unknown, so that no other process can open the memory with it. Processes that
+    /// have opened it keep it.
     ///
     /// # Errors
     /// [`Errno::NOTCONN`] when the daemon has ended, and the id with it.
@@ -248,7 +254,8 @@ fn open_in(
 
 /// Ends the use of memory in a session.
 fn drop_in(connection: &Connection, memory: u32) {
-    // If this fails, the session has ended, or belongs to the process that this one was forked from.
+    // If this fails, the session has ended, or belongs to the process that this one was forked
+    // from.
     let _ended = connection.tell(&Command::DropMemory { memory }).is_err();
 }
 

@@ -9,13 +9,14 @@ use std::{
 /// A name that exists in the root of a Penstock mount, and in the tops of its trees and data sets.
 const MARK: &str = "3fs-virt/socket";
 
-/// The directory at or above `path` where a Penstock file system is mounted. `None` if there is none.
+/// The directory at or above `path` where a Penstock file system is mounted. `None` if there is
+/// none.
 ///
 /// The file need not exist, because some programs ask before they create it.
 ///
-/// The mount point is named as in `path`, also if that contains a symbolic link to it: some programs compare the result
-/// with their configuration. If a symbolic link leads to a directory below the mount point, or `path` contains `..`, the
-/// result is the real path of the mount point.
+/// The mount point is named as in `path`, also if that contains a symbolic link to it: some
+/// programs compare the result with their configuration. If a symbolic link leads to a directory
+/// below the mount point, or `path` contains `..`, the result is the real path of the mount point.
 pub fn above(path: &Path) -> Option<PathBuf> {
     let absolute = std::path::absolute(path).ok()?;
     let existing = absolute.ancestors().find(|above| above.exists())?;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// A flag of [`RingOptions::flags`]: a read fails with `-ENODATA` when a part of the range was never written. Otherwise
-/// such a part reads as zeros.
+/// A flag of [`RingOptions::flags`]: a read fails with `-ENODATA` when a part of the range was
+/// never written. Otherwise such a part reads as zeros.
 pub const FORBID_HOLES: u64 = 2;
 
 /// Whether a ring reads or writes.
@@ -18,17 +18,18 @@ pub enum Direction {
 /// The options of a ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingOptions {
-    /// The most I/Os that are prepared and whose results were not returned by [`Ring::wait`](crate::Ring::wait). From 1
-    /// to 1,048,576.
+    /// The most I/Os that are prepared and whose results were not returned by
+    /// [`Ring::wait`](crate::Ring::wait). From 1 to 1,048,576.
     pub entries: u32,
     /// Whether the ring reads or writes.
     pub direction: Direction,
-    /// When the daemon starts I/Os. With 0, it starts each one as soon as possible. With a positive number, it starts
-    /// them in batches of exactly this size. With a negative number, it waits up to `timeout` for a batch of this size
-    /// or a full ring, and does not wait if `timeout` is zero.
+    /// When the daemon starts I/Os. With 0, it starts each one as soon as possible. With a positive
+    /// number, it starts them in batches of exactly this size. With a negative number, it waits up
+    /// to `timeout` for a batch of this size or a full ring, and does not wait if `timeout` is
+    /// zero.
     pub depth: i32,
-    /// With a `depth` other than 0: how long an I/O waits for a complete batch. If this is zero, a batch with a
-    /// positive `depth` has no time limit.
+    /// With a `depth` other than 0: how long an I/O waits for a complete batch. If this is zero, a
+    /// batch with a positive `depth` has no time limit.
     pub timeout: Duration,
     /// Large I/Os of rings with a lower number are performed first. The default is 0.
     pub priority: i32,

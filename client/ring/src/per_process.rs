@@ -14,9 +14,9 @@ use crate::lock::Lock;
 
 /// A locked value that is new in each process.
 ///
-/// After a fork, the child has a copy of the value of its parent. It must not use it: connections belong to the parent,
-/// and a thread that the child does not have may hold the lock. So the child makes a new value, and never frees the
-/// copy.
+/// After a fork, the child has a copy of the value of its parent. It must not use it: connections
+/// belong to the parent, and a thread that the child does not have may hold the lock. So the child
+/// makes a new value, and never frees the copy.
 #[derive(Debug)]
 pub(crate) struct PerProcess<T>(AtomicPtr<Owned<T>>);
 
@@ -40,7 +40,8 @@ impl<T: Default + Send> PerProcess<T> {
 
     fn current(&self) -> &Owned<T> {
         let (process, known) = (getpid(), self.0.load(Ordering::Acquire));
-        // SAFETY: the pointer is null or leads to a value that is freed only when `self` is dropped.
+        // SAFETY: the pointer is null or leads to a value that is freed only when `self` is
+        // dropped.
         if let Some(owned) = unsafe { known.as_ref() }
             && owned.process == process
         {
@@ -72,7 +73,8 @@ impl<T> Drop for PerProcess<T> {
         // SAFETY: the pointer is null or leads to a value that was not freed yet.
         let process = unsafe { known.as_ref() }.map(|owned| owned.process);
         if process == Some(getpid()) {
-            // SAFETY: the pointer comes from a `Box`, and there are no references to the value any more.
+            // SAFETY: the pointer comes from a `Box`, and there are no references to the value any
+            // more.
             drop(unsafe { Box::from_raw(known) });
         }
     }

@@ -12,8 +12,8 @@ pub(crate) type Device = (u32, u32);
 /// The connections of this process.
 static CONNECTIONS: PerProcess<Vec<(Device, Arc<Connection>)>> = PerProcess::new();
 
-/// The connection to the daemon of a mount. If there is none, or the daemon has ended, connects to the socket that
-/// `find_socket` returns.
+/// The connection to the daemon of a mount. If there is none, or the daemon has ended, connects to
+/// the socket that `find_socket` returns.
 pub(crate) fn connection(
     device: Device,
     find_socket: impl FnOnce() -> Result<PathBuf, Errno>,

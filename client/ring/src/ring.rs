@@ -50,8 +50,9 @@ pub struct Io<'a> {
 
 /// Asks the daemon for I/Os, and returns their results in the order in which they end.
 ///
-/// One thread can prepare I/Os while another one waits for results. Two threads must not do the same at the same time:
-/// I/Os would be lost. Dropping the ring ends it. I/Os under way are still completed, so **reads can still change their memory.**
+/// One thread can prepare I/Os while another one waits for results. Two threads must not do the
+/// same at the same time: I/Os would be lost. Dropping the ring ends it. I/Os under way are still
+/// completed, so **reads can still change their memory.**
 #[derive(Debug)]
 pub struct Ring {
     connection: Arc<Connection>,
@@ -137,11 +138,13 @@ impl Ring {
         self.direction
     }
 
-    /// Prepares an I/O and returns its id. The daemon may start it at once, and starts it at the latest after the next
-    /// call of [`submit`](Self::submit) or [`wait`](Self::wait). A thread that is already waiting does not start it.
+    /// Prepares an I/O and returns its id. The daemon may start it at once, and starts it at the
+    /// latest after the next call of [`submit`](Self::submit) or [`wait`](Self::wait). A thread
+    /// that is already waiting does not start it.
     ///
     /// # Errors
-    /// - [`Errno::INVAL`]: the range is not inside of the memory, or ends behind the largest offset of files.
+    /// - [`Errno::INVAL`]: the range is not inside of the memory, or ends behind the largest offset
+    ///   of files.
     /// - [`Errno::BADF`]: the file is registered in another session.
     /// - [`Errno::ACCESS`]: the file was not opened for this direction.
     /// - [`Errno::AGAIN`]: all entries are in use. Wait for a result first.
@@ -178,7 +181,8 @@ impl Ring {
         self.add(request, mapping.flatten())
     }
 
-    /// Gives a request its id, and shows it to the daemon. A large read needs the `mapping` of its memory.
+    /// Gives a request its id, and shows it to the daemon. A large read needs the `mapping` of its
+    /// memory.
     fn add(&self, request: Request, mapping: Option<Arc<Mapping>>) -> Result<u32, Errno> {
         let id = self.free.take().ok_or(Errno::AGAIN)?;
         let request = Request { id, ..request };
@@ -198,11 +202,12 @@ impl Ring {
         Ok(id)
     }
 
-    /// Wakes the daemon if it has not taken all I/Os that were prepared. This needs a system call only if the daemon
-    /// sleeps.
+    /// Wakes the daemon if it has not taken all I/Os that were prepared. This needs a system call
+    /// only if the daemon sleeps.
     ///
     /// # Errors
-    /// [`Errno::NOTCONN`] when the daemon has ended. [`wait`](Self::wait) then returns the I/Os that were prepared.
+    /// [`Errno::NOTCONN`] when the daemon has ended. [`wait`](Self::wait) then returns the I/Os
+    /// that were prepared.
     pub fn submit(&self) -> Result<(), Errno> {
         if self.has_ended() {
             return Err(Errno::NOTCONN);
@@ -216,12 +221,14 @@ impl Ring {
         Ok(())
     }
 
-    /// Waits until there are `min` results or the deadline has passed, and adds at most `max` results to `done`. With
-    /// `min` 0, or a deadline in the past, this adds the results that are there and does not wait. If fewer than `min`
-    /// I/Os are prepared, it waits until another thread has prepared more.
+    /// Waits until there are `min` results or the deadline has passed, and adds at most `max`
+    /// results to `done`. With `min` 0, or a deadline in the past, this adds the results that are
+    /// there and does not wait. If fewer than `min` I/Os are prepared, it waits until another
+    /// thread has prepared more.
     ///
-    /// This also verifies the checksums of large reads into memory that the program has registered by itself. If one is wrong, it waits until the
-    /// bytes were read again, also beyond the deadline.
+    /// This also verifies the checksums of large reads into memory that the program has registered
+    /// by itself. If one is wrong, it waits until the bytes were read again, also beyond the
+    /// deadline.
     ///
     /// # Errors
     /// Results that were there are in `done`, also after an error.
@@ -297,7 +304,8 @@ impl Ring {
         self.returned.store(returned, Ordering::Relaxed);
     }
 
-    /// Makes an id free again. Returns false if it has no I/O: then the daemon has written nonsense.
+    /// Makes an id free again. Returns false if it has no I/O: then the daemon has written
+    /// nonsense.
     fn release(&self, id: u32) -> bool {
         let pending = self.pending.get(id as usize);
         let was_pending = pending.is_some_and(|pending| pending.swap(false, Ordering::AcqRel));
@@ -318,8 +326,8 @@ impl Ring {
         }
     }
 
-    /// Sleeps until `count` more results are there. After the deadline, only looks whether the daemon has ended: a
-    /// program that never sleeps would not notice it otherwise.
+    /// Sleeps until `count` more results are there. After the deadline, only looks whether the
+    /// daemon has ended: a program that never sleeps would not notice it otherwise.
     fn sleep(&self, count: u32, deadline: Option<SystemTime>) -> Result<Woken, Errno> {
         let left = deadline.map(time_until);
         if left == Some(Duration::ZERO) {
@@ -370,7 +378,8 @@ impl Ring {
         })
     }
 
-    /// Waits for the end of a process that has died with reads under way. Until then, its network card may write to their memory (protocol ZC5).
+    /// Waits for the end of a process that has died with reads under way. Until then, its network
+    /// card may write to their memory (protocol ZC5).
     fn wait_for_last_writes(&self) {
         if !self.connection.is_ours() || self.memory.taken() == self.memory.completed() {
             return;
@@ -409,7 +418,8 @@ impl Ring {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // Child processes may have copies of the descriptor, so closing it would not tell the daemon.
+        // Child processes may have copies of the descriptor, so closing it would not tell the
+        // daemon.
         if self.connection.is_ours() {
             let _ended = shutdown(&self.socket, Shutdown::Both).is_ok();
         }

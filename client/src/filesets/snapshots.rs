@@ -29,10 +29,12 @@ pub struct CloneOptions {
 }
 
 impl Filesets {
-    /// Takes a snapshot of a directory, which becomes a fileset if it is none. The first one waits until all files below belong to it.
+    /// Takes a snapshot of a directory, which becomes a fileset if it is none. The first one waits
+    /// until all files below belong to it.
     ///
     /// # Errors
-    /// `Exists`, `NotPermitted`, `QuotaExceeded`; `ChainAway` when a chain of a file that is being written does not serve.
+    /// `Exists`, `NotPermitted`, `QuotaExceeded`; `ChainAway` when a chain of a file that is being
+    /// written does not serve.
     pub async fn create_snapshot(&self, top: &Path, name: &[u8]) -> Result<SnapshotInfo, Status> {
         self.provide(top).await?;
         self.ask::<CreateSnapshot>(top, &name.to_vec()).await
@@ -70,7 +72,8 @@ impl Filesets {
         }
     }
 
-    /// The nearest directory at or above a path that has a snapshot with this name, and the names that lead from there to the path.
+    /// The nearest directory at or above a path that has a snapshot with this name, and the names
+    /// that lead from there to the path.
     async fn find_snapshot<'a>(
         &self,
         path: &'a Path,
@@ -99,8 +102,9 @@ impl Filesets {
         Ok((top, names))
     }
 
-    /// Calls `found` for each name below a directory that differs between the snapshot `from` and the snapshot `to` or the present. It
-    /// gets the path from that directory, and whether it is a directory.
+    /// Calls `found` for each name below a directory that differs between the snapshot `from` and
+    /// the snapshot `to` or the present. It gets the path from that directory, and whether it is a
+    /// directory.
     ///
     /// # Errors
     /// `NotFound`; `AccessDenied` for a directory that the caller may not list.
@@ -133,11 +137,13 @@ impl Filesets {
         Ok(())
     }
 
-    /// Makes `destination` a clone of a file or a directory, which can be in a snapshot. A directory outside of snapshots becomes a
-    /// fileset. `progress` gets the number of names that a full clone has so far.
+    /// Makes `destination` a clone of a file or a directory, which can be in a snapshot. A
+    /// directory outside of snapshots becomes a fileset. `progress` gets the number of names that a
+    /// full clone has so far.
     ///
     /// # Errors
-    /// `Exists`, `NotFound`, `AccessDenied`; `NotPermitted` unless the caller owns a directory that is cloned.
+    /// `Exists`, `NotFound`, `AccessDenied`; `NotPermitted` unless the caller owns a directory that
+    /// is cloned.
     pub async fn clone(
         &self,
         source: &Path,
@@ -161,11 +167,12 @@ impl Filesets {
         self.run_clone(source, parent, request, progress).await
     }
 
-    /// Gives a file or directory the content that it has in a snapshot. Returns the snapshot that it takes before, with the directory
-    /// that has both.
+    /// Gives a file or directory the content that it has in a snapshot. Returns the snapshot that
+    /// it takes before, with the directory that has both.
     ///
     /// # Errors
-    /// `NotFound`; `NotPermitted` if there is a fileset, quota, tree, cache or data set below the path.
+    /// `NotFound`; `NotPermitted` if there is a fileset, quota, tree, cache or data set below the
+    /// path.
     pub async fn restore(
         &self,
         path: &Path,

@@ -15,7 +15,8 @@ use types::{
 
 use super::{Filesets, Pages};
 
-/// `rm -rf` removes a directory after its content. What was removed this long before it comes back with it.
+/// `rm -rf` removes a directory after its content. What was removed this long before it comes back
+/// with it.
 const TOGETHER_NS: u64 = 3600 * 1_000_000_000;
 
 /// What a restore has done.
@@ -28,11 +29,12 @@ pub struct TrashRestored {
 }
 
 impl Filesets {
-    /// Calls `found` for the last removal of each name at or below a path, with its path from there. The content of removed directories
-    /// is left out, unless the path leads into one.
+    /// Calls `found` for the last removal of each name at or below a path, with its path from
+    /// there. The content of removed directories is left out, unless the path leads into one.
     ///
     /// # Errors
-    /// `NotFound`; `AccessDenied` if the caller may not list the directory. Those below it are skipped in that case.
+    /// `NotFound`; `AccessDenied` if the caller may not list the directory. Those below it are
+    /// skipped in that case.
     pub async fn list_trash(
         &self,
         path: &Path,
@@ -41,8 +43,8 @@ impl Filesets {
         self.walk_trash::<ListTrash>(path, found).await
     }
 
-    /// Removes everything below a path from the trash for good, also the earlier removals of each name. `found` is called as for
-    /// `list_trash`.
+    /// Removes everything below a path from the trash for good, also the earlier removals of each
+    /// name. `found` is called as for `list_trash`.
     ///
     /// # Errors
     /// As `list_trash`. Entries that the caller could not have removed stay.
@@ -74,12 +76,13 @@ impl Filesets {
         Ok(())
     }
 
-    /// Brings a path back from the trash, with the directories above it, and with all below it that was removed since `since_ns`. By
-    /// default that is an hour before its own removal, or before now if it still exists. No name is replaced. `progress` is called
-    /// after each request.
+    /// Brings a path back from the trash, with the directories above it, and with all below it that
+    /// was removed since `since_ns`. By default that is an hour before its own removal, or before
+    /// now if it still exists. No name is replaced. `progress` is called after each request.
     ///
     /// # Errors
-    /// `NotFound` if the trash does not have the path; `Exists` if another file has its name; `AccessDenied`; `QuotaExceeded`.
+    /// `NotFound` if the trash does not have the path; `Exists` if another file has its name;
+    /// `AccessDenied`; `QuotaExceeded`.
     pub async fn restore_trash(
         &self,
         path: &Path,
@@ -128,7 +131,8 @@ impl Filesets {
     }
 }
 
-/// A directory below the top counts as empty if it is closed to the caller, or was removed during the walk.
+/// A directory below the top counts as empty if it is closed to the caller, or was removed during
+/// the walk.
 fn unless_skipped<T: Default>(
     answer: Result<T, Status>,
     pages: &Pages,

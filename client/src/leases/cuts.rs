@@ -1,8 +1,9 @@
-//! The times in which this client was cut off or suspended, and the data that is too old because of them (protocol LE12 and DU3). Pure: the
-//! caller passes the time.
+//! The times in which this client was cut off or suspended, and the data that is too old because of
+//! them (protocol LE12 and DU3). Pure: the caller passes the time.
 //!
-//! **Data is never sent unchecked when a server may have ended its write lease.** It is either newer than `CUT_OFF`, or this client has a
-//! term. A server that does not know how long the client was away says so, and then the client counts the time itself.
+//! **Data is never sent unchecked when a server may have ended its write lease.** It is either
+//! newer than `CUT_OFF`, or this client has a term. A server that does not know how long the client
+//! was away says so, and then the client counts the time itself.
 
 use std::time::Duration;
 
@@ -15,24 +16,27 @@ use types::{
 /// So many interruptions are remembered. Earlier ones are taken for one.
 const CUTS_MAX: usize = 16;
 
-/// Whether data may be sent that programs have written some time ago. The answer can change at any time.
+/// Whether data may be sent that programs have written some time ago. The answer can change at any
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaySend {
     /// It may.
     Now,
     /// Only if no other client has changed the file since the client was cut off.
     IfUnchanged {
-        /// The number of the last interruption. After another one, the server has to be asked again.
+        /// The number of the last interruption. After another one, the server has to be asked
+        /// again.
         cut: u64,
-        /// When the first interruption began after the data was written, in nanoseconds since 1970 on the clock of the server.
+        /// When the first interruption began after the data was written, in nanoseconds since 1970
+        /// on the clock of the server.
         since_ns: u64,
     },
     /// Not yet: a server has to say first whether this client was cut off.
     Later,
 }
 
-/// A time on both clocks. The monotonic one stands still while the machine is suspended. The wall clock only makes data wait for a server,
-/// or be checked, so nothing is replaced if it is wrong.
+/// A time on both clocks. The monotonic one stands still while the machine is suspended. The wall
+/// clock only makes data wait for a server, or be checked, so nothing is replaced if it is wrong.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     pub(super) at: Instant,
@@ -59,7 +63,8 @@ impl Moment {
 pub(super) struct Cut {
     /// When the client came back.
     ended: Instant,
-    /// Data from this time or before has to be checked. `None` if the clock cannot express that time.
+    /// Data from this time or before has to be checked. `None` if the clock cannot express that
+    /// time.
     old: Option<Instant>,
     /// When the cut began, or earlier, on the clock of the server.
     since_ns: u64,
@@ -91,7 +96,8 @@ impl Cuts {
         });
     }
 
-    /// Notes a cut that the previous process has not finished with. All data that it has left counts as older than this cut.
+    /// Notes a cut that the previous process has not finished with. All data that it has left
+    /// counts as older than this cut.
     pub(super) fn resume_cut(&mut self, since_ns: u64, now: Instant) {
         self.count += 1;
         self.inherited = Some(now.checked_sub(CUT_OFF).unwrap_or(now));
@@ -102,12 +108,14 @@ impl Cuts {
         });
     }
 
-    /// When the data of the previous process counts as written. That process may have been suspended before it ended, so the data is old.
+    /// When the data of the previous process counts as written. That process may have been
+    /// suspended before it ended, so the data is old.
     pub(super) fn inherited_at(&self, now: Instant) -> Instant {
         self.inherited.or(now.checked_sub(CUT_OFF)).unwrap_or(now)
     }
 
-    /// Takes the answer to a `Follow` that was sent at `sent`. If it ends a cut, returns when that began on the clock of the server.
+    /// Takes the answer to a `Follow` that was sent at `sent`. If it ends a cut, returns when that
+    /// began on the clock of the server.
     pub(super) fn answered(
         &mut self,
         sent: Moment,
@@ -117,8 +125,9 @@ impl Cuts {
         let before = self.polled.replace(sent);
         let away = away?;
         let (counted, wall) = before.map(|before| now.since(before)).unwrap_or_default();
-        // A server that has no record of this client names the time since its own start, which can be weeks. What others have written before
-        // this client was last heard is no reason to discard data. This bound needs no clock of this machine, which may have stood still.
+        // A server that has no record of this client names the time since its own start, which can
+        // be weeks. What others have written before this client was last heard is no reason to
+        // discard data. This bound needs no clock of this machine, which may have stood still.
         let since_heard = self
             .heard_ns
             .map(|heard| Duration::from_nanos(away.now_ns.saturating_sub(heard)));
@@ -130,8 +139,8 @@ impl Cuts {
         if length < CUT_OFF {
             return None;
         }
-        // Until the end of its term, the client has relied on its write leases. What was written shortly before it came back is as new as
-        // if it had only been delayed.
+        // Until the end of its term, the client has relied on its write leases. What was written
+        // shortly before it came back is as new as if it had only been delayed.
         let leased = before.map(|before| now.at.min(before.at + TERM));
         let length = u64::try_from(length.as_nanos()).unwrap_or(u64::MAX);
         let since_ns = away.now_ns.saturating_sub(length);
@@ -148,8 +157,8 @@ impl Cuts {
         Some(since_ns)
     }
 
-    /// Whether data may be sent that programs have written at this time. New data does not wait for a server, so that programs can write
-    /// while none runs.
+    /// Whether data may be sent that programs have written at this time. New data does not wait for
+    /// a server, so that programs can write while none runs.
     pub(super) fn may_send(&self, written: Instant, now: Moment) -> MaySend {
         let (silence, wall) = self.polled.map(|it| now.since(it)).unwrap_or_default();
         let was_suspended = wall >= CUT_OFF && wall > silence + TERM;
@@ -170,8 +179,8 @@ impl Cuts {
         self.cuts.iter().find(|cut| cut.ended >= time)
     }
 
-    /// The kernel does not say when a page was changed. So changes count as made before each silence that has ended after the pages were
-    /// last `clean`, or that has not ended yet.
+    /// The kernel does not say when a page was changed. So changes count as made before each
+    /// silence that has ended after the pages were last `clean`, or that has not ended yet.
     pub(super) fn mapped_at(&self, clean: Instant, now: Instant) -> Instant {
         let before_cut = self.first_since(clean).and_then(|cut| cut.old);
         let term_end = self.polled.map(|polled| polled.at + TERM);
@@ -198,7 +207,8 @@ mod tests {
         (cuts, second)
     }
 
-    /// Protocol LE12. A review with real processes has lost data because another client had written the file long before.
+    /// Protocol LE12. A review with real processes has lost data because another client had written
+    /// the file long before.
     #[test]
     fn a_cut_begins_when_a_server_has_last_heard_the_client_although_the_next_one_is_older() {
         let ns = |seconds: u64| seconds * 1_000_000_000;

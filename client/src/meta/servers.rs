@@ -1,7 +1,8 @@
 //! Which metadata server a client asks (protocol MS1 and N3).
 //!
-//! A client has one server: the live one that rendezvous hashing gives its id, or else the next one that answers. A client with leases has its
-//! term there, and only the renewal of that term decides when it turns to another one.
+//! A client has one server: the live one that rendezvous hashing gives its id, or else the next one
+//! that answers. A client with leases has its term there, and only the renewal of that term decides
+//! when it turns to another one.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +31,8 @@ use types::{
 
 /// If the owner of an inode did not answer, it is not asked again for this long.
 const SILENT_FOR: Duration = Duration::from_secs(30);
-/// After that, one request tries the owner again, with this time limit. The same applies to a server that the managers do not hear.
+/// After that, one request tries the owner again, with this time limit. The same applies to a
+/// server that the managers do not hear.
 const TRIAL_LIMIT: Duration = Duration::from_secs(1);
 /// A client turns to the first server of its order when that has been alive for this long.
 const RETURN_AFTER: Duration = Duration::from_secs(60);
@@ -49,8 +51,9 @@ pub(super) struct Servers {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The servers of this map in the order of this client, each with whether it is alive. The others follow the live ones, because a server
-    /// that only the managers cannot reach may be the one that serves.
+    /// The servers of this map in the order of this client, each with whether it is alive. The
+    /// others follow the live ones, because a server that only the managers cannot reach may be the
+    /// one that serves.
     order: (Option<RoutingVersion>, Vec<(Arc<str>, bool)>),
     current: Option<Arc<str>>,
     /// How often `current` has changed.
@@ -122,7 +125,8 @@ impl Servers {
         Following(self)
     }
 
-    /// The server to ask: the owner of the inode if it has not been silent lately, or else that of this client.
+    /// The server to ask: the owner of the inode if it has not been silent lately, or else that of
+    /// this client.
     pub(super) fn choose(&self, map: &RoutingInfo, about: Option<InodeId>) -> Option<Chosen> {
         let mut state = self.state.lock();
         self.update(&mut state, map);
@@ -234,7 +238,8 @@ impl Servers {
         }
     }
 
-    /// Returns when it is no use to wait for this server any longer: another request has found it silent, or the managers have.
+    /// Returns when it is no use to wait for this server any longer: another request has found it
+    /// silent, or the managers have.
     pub(super) async fn until_silent(&self, chosen: &Chosen, routing: &RoutingCache) {
         let has_failed = |map: &Arc<RoutingInfo>| {
             let node = map.nodes.values().find(|it| {

@@ -28,8 +28,8 @@ impl Default for BatchLimit {
 }
 
 impl BatchLimit {
-    /// Waits for the permit of an entry. It is held while the entry is under way, but not during pauses. A call of a
-    /// single entry needs no permit.
+    /// Waits for the permit of an entry. It is held while the entry is under way, but not during
+    /// pauses. A call of a single entry needs no permit.
     pub(super) async fn pass(limit: Option<&Self>, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let Self(permits) = limit?;
         let weight = u32::try_from(load_of(bytes)).unwrap_or(u32::MAX);

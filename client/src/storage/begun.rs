@@ -1,8 +1,9 @@
 //! Updates that a process has begun and that the next process finishes.
 //!
-//! **Otherwise data could be lost**: an update that a storage node still has to run could overwrite what the next process writes.
-//! So the next process first sends each update again under its tag, until the outcome is known. It takes effect once (protocol
-//! W2). Bytes in the memory of a program may have changed, so such an update is cancelled instead, and its ring repeats the write.
+//! **Otherwise data could be lost**: an update that a storage node still has to run could overwrite
+//! what the next process writes. So the next process first sends each update again under its tag,
+//! until the outcome is known. It takes effect once (protocol W2). Bytes in the memory of a program
+//! may have changed, so such an update is cancelled instead, and its ring repeats the write.
 
 use std::{io, time::Duration};
 
@@ -93,8 +94,8 @@ impl BegunUpdate {
         self.0.content.file
     }
 
-    /// If it is a part of an append: the number of the record that counts the bytes, and how many are in the file if the
-    /// update has succeeded.
+    /// If it is a part of an append: the number of the record that counts the bytes, and how many
+    /// are in the file if the update has succeeded.
     pub fn appended(&self) -> Option<(u64, u64)> {
         let appended = self.0.content.append?;
         let Update::Write { length, .. } = self.0.content.update else {
@@ -111,7 +112,8 @@ impl StorageClient {
         begun.into_iter().map(BegunUpdate).collect()
     }
 
-    /// Sends an update of the previous process again until its outcome is known, for up to `limit` after it was first sent.
+    /// Sends an update of the previous process again until its outcome is known, for up to `limit`
+    /// after it was first sent.
     ///
     /// # Errors
     /// When it was refused, or when its outcome is still unknown at the deadline.

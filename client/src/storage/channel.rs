@@ -1,24 +1,28 @@
-//! Exactly-once channels (protocol W2). A channel has one update under way, and its sequence numbers rise by one.
+//! Exactly-once channels (protocol W2). A channel has one update under way, and its sequence
+//! numbers rise by one.
 //!
-//! An update takes a channel, keeps its sequence number and its content over all retries, and returns the channel
-//! when its outcome is known. The channel that was used last is used next, so few channels are in use.
+//! An update takes a channel, keeps its sequence number and its content over all retries, and
+//! returns the channel when its outcome is known. The channel that was used last is used next, so
+//! few channels are in use.
 //!
-//! A channel whose last outcome is unknown rests, and is then used again with the next number. This cannot confuse
-//! two updates, because no number is used twice. A replica that knows the new number does not run a late copy of the
-//! old update, and its table of channels never goes back (`DedupTable` and `ChannelTable` in the storage node). A
-//! replica that does not know the new number treats such a copy as if the channel had not been used again. A head
-//! that still runs the old update answers the new one with `ChannelBusy`, and the client waits; the resting time
-//! makes this rare. If such channels were not used again, a client would run out of them, and each would keep an
-//! entry in the tables of the replicas.
+//! A channel whose last outcome is unknown rests, and is then used again with the next number. This
+//! cannot confuse two updates, because no number is used twice. A replica that knows the new number
+//! does not run a late copy of the old update, and its table of channels never goes back
+//! (`DedupTable` and `ChannelTable` in the storage node). A replica that does not know the new
+//! number treats such a copy as if the channel had not been used again. A head that still runs the
+//! old update answers the new one with `ChannelBusy`, and the client waits; the resting time makes
+//! this rare. If such channels were not used again, a client would run out of them, and each would
+//! keep an entry in the tables of the replicas.
 //!
-//! At most `CHANNELS_MAX` channels are in use at a time. A resting channel is not in use: meanwhile, other updates use
-//! further ids, so they need not wait after an outage. If all 65,536 ids are in use or rest, the channel that has
-//! rested the longest is used early. This is safe as well, because the argument does not depend on the resting time.
+//! At most `CHANNELS_MAX` channels are in use at a time. A resting channel is not in use:
+//! meanwhile, other updates use further ids, so they need not wait after an outage. If all 65,536
+//! ids are in use or rest, the channel that has rested the longest is used early. This is safe as
+//! well, because the argument does not depend on the resting time.
 //!
-//! Updates for a chain that is unavailable hold their channels until it is back. So that they do not take them all, a
-//! chain gets another channel only while it uses fewer than are free. An unavailable chain leaves half of the channels
-//! to the others. If n of them take channels at the same time, each gets 1/(n+1), and as much is left. Updates wait in
-//! one queue for each chain.
+//! Updates for a chain that is unavailable hold their channels until it is back. So that they do
+//! not take them all, a chain gets another channel only while it uses fewer than are free. An
+//! unavailable chain leaves half of the channels to the others. If n of them take channels at the
+//! same time, each gets 1/(n+1), and as much is left. Updates wait in one queue for each chain.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -40,7 +44,8 @@ use types::{
 
 use crate::metrics;
 
-/// The updates of a client that are under way at a time. Each uses a channel, whose last result the servers remember.
+/// The updates of a client that are under way at a time. Each uses a channel, whose last result the
+/// servers remember.
 pub(crate) const CHANNELS_MAX: usize = 1024;
 /// How long a channel rests. No server continues an update after the time limit of its operation.
 const REST: Duration = OPERATION_LIMIT.saturating_mul(2);
@@ -65,7 +70,8 @@ struct Channels {
     fresh: RangeInclusive<u16>,
     /// The number of channels that updates hold.
     used: usize,
-    /// The chains that use channels or wait for one. Updates whose chain is not in the map count together, as `None`.
+    /// The chains that use channels or wait for one. Updates whose chain is not in the map count
+    /// together, as `None`.
     chains: BTreeMap<Option<ChainId>, Share>,
     /// The chains that wait, the one that uses the fewest channels first.
     queue: BTreeSet<QueuePosition>,
@@ -124,7 +130,8 @@ impl ChannelPool {
         }
     }
 
-    /// Takes a channel for one update of a chunk on `chain`. Waits while the chain uses as many as are free.
+    /// Takes a channel for one update of a chunk on `chain`. Waits while the chain uses as many as
+    /// are free.
     pub(crate) async fn take(&self, chain: Option<ChainId>) -> HeldChannel<'_> {
         let now = self.env.now();
         let taken = self.channels.lock().take(chain, now);
@@ -173,7 +180,8 @@ impl Channels {
         Err((ticket, granted))
     }
 
-    /// A channel that is not in use. Prefers those whose outcome is known, then those that have rested, then new ones.
+    /// A channel that is not in use. Prefers those whose outcome is known, then those that have
+    /// rested, then new ones.
     fn unused(&mut self, now: Instant) -> Channel {
         if let Some(channel) = self.idle.pop() {
             return channel;

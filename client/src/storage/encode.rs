@@ -1,5 +1,5 @@
-//! Writes coded layers, and finds their missing shards (protocol EC3, EC11). A shard is stored once and never changes, so all
-//! of this can be repeated, also by several processes at the same time.
+//! Writes coded layers, and finds their missing shards (protocol EC3, EC11). A shard is stored once
+//! and never changes, so all of this can be repeated, also by several processes at the same time.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -54,7 +54,8 @@ impl StorageClient {
     /// Reads stripes from their sources, computes their parity, and stores all shards.
     ///
     /// # Errors
-    /// `InvalidArgument` if the request is not valid, `DataLost` if the sources lack bytes; else as `read` and `write`.
+    /// `InvalidArgument` if the request is not valid, `DataLost` if the sources lack bytes; else as
+    /// `read` and `write`.
     pub async fn encode(&self, request: &EncodeRequest) -> Result<(), Status> {
         let EncodeRequest {
             sources,

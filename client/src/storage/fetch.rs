@@ -1,5 +1,5 @@
-//! Reads files of data sets. A chunk that does not exist is not a hole: it was not fetched from the bucket yet, or was removed to make
-//! room (protocol DS5). A mover fetches it.
+//! Reads files of data sets. A chunk that does not exist is not a hole: it was not fetched from the
+//! bucket yet, or was removed to make room (protocol DS5). A mover fetches it.
 //!
 //! The bucket has all bytes, so a chain that does not serve never makes such a read fail (DS9).
 
@@ -34,7 +34,8 @@ use crate::{
     stripe,
 };
 
-/// How long a chain may take before the bytes are fetched from the bucket. This is longer than the managers need to replace a dead replica.
+/// How long a chain may take before the bytes are fetched from the bucket. This is longer than the
+/// managers need to replace a dead replica.
 const CHAIN_LIMIT: Duration = Duration::from_secs(8);
 /// How long a mover may take before another one is asked.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(20);
@@ -43,12 +44,14 @@ const ATTEMPT_LIMIT: Duration = Duration::from_secs(20);
 const TASK_ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 
 impl StorageClient {
-    /// Fills `buf` with the bytes of a file that belongs to a data set, from `offset` on. The range lies inside the file. Returns how many
-    /// bytes came from a mover, and the buffer, whose content is undefined after a failure.
+    /// Fills `buf` with the bytes of a file that belongs to a data set, from `offset` on. The range
+    /// lies inside the file. Returns how many bytes came from a mover, and the buffer, whose
+    /// content is undefined after a failure.
     ///
     /// # Errors
-    /// `Stale` when the object has changed since the file was created, or is gone; `BucketRefused` when the bucket refuses the mover;
-    /// else when no mover or bucket has answered before the deadline.
+    /// `Stale` when the object has changed since the file was created, or is gone; `BucketRefused`
+    /// when the bucket refuses the mover; else when no mover or bucket has answered before the
+    /// deadline.
     pub async fn read_or_fetch(
         &self,
         inode: InodeId,
@@ -136,7 +139,8 @@ impl StorageClient {
         }
     }
 
-    /// Makes a mover store a chunk of a file that belongs to a data set, if it is not there. Returns false if there is no room.
+    /// Makes a mover store a chunk of a file that belongs to a data set, if it is not there.
+    /// Returns false if there is no room.
     ///
     /// # Errors
     /// As `read_or_fetch`.
@@ -166,8 +170,8 @@ impl StorageClient {
             .await
     }
 
-    /// Lets a mover work on a file or directory of a data set, and waits until it is done, however long that takes. `progress` is called about
-    /// once a second.
+    /// Lets a mover work on a file or directory of a data set, and waits until it is done, however
+    /// long that takes. `progress` is called about once a second.
     ///
     /// # Errors
     /// Those of the task; when no mover runs, or none has answered for the usual time.

@@ -1,8 +1,9 @@
-//! Decides when a read is also sent to a second replica, and how often that may happen (protocol D5).
+//! Decides when a read is also sent to a second replica, and how often that may happen
+//! (protocol D5).
 //!
-//! A read is late when it takes longer than the 95th percentile of the recent reads of its size. The budget is
-//! counted in ranges: each range that is read earns a small part of a second one. So hedging cannot double the load
-//! of a cluster that is slow because of its load.
+//! A read is late when it takes longer than the 95th percentile of the recent reads of its size.
+//! The budget is counted in ranges: each range that is read earns a small part of a second one. So
+//! hedging cannot double the load of a cluster that is slow because of its load.
 
 use std::time::Duration;
 
@@ -85,7 +86,8 @@ impl Hedging {
         }
     }
 
-    /// A request for `ranges` starts. Returns how long it may take before it is late; `None` without hedging.
+    /// A request for `ranges` starts. Returns how long it may take before it is late; `None`
+    /// without hedging.
     pub(super) fn begin(&self, ranges: usize, bytes: usize) -> Option<Duration> {
         if self.percent == 0 {
             return None;

@@ -1,4 +1,5 @@
-//! Files that consist of several layers (protocol LY2 to LY4). Storage nodes know no stacks, so the client looks for each chunk.
+//! Files that consist of several layers (protocol LY2 to LY4). Storage nodes know no stacks, so the
+//! client looks for each chunk.
 //!
 //! Nothing here asks for a stack. The caller does that after an error that `is_outdated`.
 
@@ -103,7 +104,8 @@ impl Layers {
         self.has_layers.then_some(&self.stack) == file.rare.layers.as_ref()
     }
 
-    /// The uppermost layer, its layout for reads, and its limit. If it has all bytes of a range below that, they are those of the file.
+    /// The uppermost layer, its layout for reads, and its limit. If it has all bytes of a range
+    /// below that, they are those of the file.
     pub fn first(&self) -> Option<(InodeId, &Layout, u64)> {
         self.check().ok()?;
         let frozen = self.stack.frozen.first().zip(self.frozen.first());
@@ -169,8 +171,9 @@ impl StorageClient {
         layers.check()
     }
 
-    /// Does the same as [`read`](Self::read) for a file with these layers. `is_fresh` says that the stack was asked for after the read
-    /// had begun. Then it is right even if its top is being frozen.
+    /// Does the same as [`read`](Self::read) for a file with these layers. `is_fresh` says that the
+    /// stack was asked for after the read had begun. Then it is right even if its top is being
+    /// frozen.
     pub async fn read_layers(
         &self,
         layers: &Layers,
@@ -249,7 +252,8 @@ impl StorageClient {
         (Ok(Found::NotAll), buf)
     }
 
-    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Only `Found::All` means that it is filled.
+    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Only `Found::All`
+    /// means that it is filled.
     ///
     /// # Errors
     /// As [`read_into`](Self::read_into).
@@ -280,8 +284,8 @@ impl StorageClient {
         Ok(Found::NotAll)
     }
 
-    /// Copies the chunks to the top that an update of this range changes only in part (protocol LY3). An empty range stands for an
-    /// append there.
+    /// Copies the chunks to the top that an update of this range changes only in part
+    /// (protocol LY3). An empty range stands for an append there.
     ///
     /// # Errors
     /// As `write`. Nothing that programs see has changed then.
@@ -397,7 +401,8 @@ impl StorageClient {
         }
     }
 
-    /// Makes whole chunks read as zeros. Those that a frozen layer may have become empty chunks of the top.
+    /// Makes whole chunks read as zeros. Those that a frozen layer may have become empty chunks of
+    /// the top.
     ///
     /// # Errors
     /// As `remove_chunks`.
@@ -468,7 +473,8 @@ impl StorageClient {
             .chunks)
     }
 
-    /// The lengths of all chunks of a layer, by their indices. A coded layer has all of them (protocol EC5).
+    /// The lengths of all chunks of a layer, by their indices. A coded layer has all of them
+    /// (protocol EC5).
     ///
     /// # Errors
     /// When a chain did not answer before the deadline.
@@ -513,7 +519,8 @@ impl StorageClient {
         Ok(layers.stack.visible(lists))
     }
 
-    /// Sets the markers of layers on a chain, and returns the last chunk of each (protocol LY4). Only metadata servers may do this.
+    /// Sets the markers of layers on a chain, and returns the last chunk of each (protocol LY4).
+    /// Only metadata servers may do this.
     ///
     /// # Errors
     /// When the chain did not do this before the deadline.

@@ -1,5 +1,5 @@
-//! Queries to chains: the last chunk of a file, its chunks, and the files that have chunks on a chain. Also removes
-//! chunks.
+//! Queries to chains: the last chunk of a file, its chunks, and the files that have chunks on a
+//! chain. Also removes chunks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,8 +49,8 @@ fn files_from(chain: &Chain, from: ChunkId) -> ListFilesRequest {
 }
 
 impl StorageClient {
-    /// The highest chunk of a file that has bytes, over all chains of its stripe; the file's length is
-    /// `index * chunk_size + length`.
+    /// The highest chunk of a file that has bytes, over all chains of its stripe; the file's length
+    /// is `index * chunk_size + length`.
     ///
     /// # Errors
     /// When a chain did not answer before the deadline.
@@ -72,8 +72,8 @@ impl StorageClient {
         })
     }
 
-    /// Removes the chunks of a file with these indices on every chain of its stripe, and returns their number. Each
-    /// is removed exactly once, so data that is written after a removal stays.
+    /// Removes the chunks of a file with these indices on every chain of its stripe, and returns
+    /// their number. Each is removed exactly once, so data that is written after a removal stays.
     ///
     /// # Errors
     /// When a chain did not do this before the deadline. Another call continues the work.
@@ -87,8 +87,8 @@ impl StorageClient {
             let shared = &self.shared;
             let chains = self.chains(layout).await?;
             let indices = &indices;
-            // All removals run to their end, even when one has failed: an abandoned removal could still remove what is
-            // written later.
+            // All removals run to their end, even when one has failed: an abandoned removal could
+            // still remove what is written later.
             let removed: Vec<Result<u64, Status>> = stream::iter(chains)
                 .map(|chain| async move { shared.remove_on(chain, inode, indices).await })
                 .buffer_unordered(PARTS_MAX)
@@ -103,7 +103,8 @@ impl StorageClient {
         })
     }
 
-    /// Chunks of a file from the one that would hold the byte at offset `length`, and whether there may be more.
+    /// Chunks of a file from the one that would hold the byte at offset `length`, and whether there
+    /// may be more.
     ///
     /// # Errors
     /// When a chain did not answer before the deadline.
@@ -137,11 +138,12 @@ impl StorageClient {
         })
     }
 
-    /// Cuts the chunks that were found behind the first `length` bytes of a file, each only if it has not changed
-    /// since. All cuts run to their end, even when one has failed.
+    /// Cuts the chunks that were found behind the first `length` bytes of a file, each only if it
+    /// has not changed since. All cuts run to their end, even when one has failed.
     ///
     /// # Errors
-    /// `ChunkChanged` when a chunk has changed; other codes when a chain did not do this before the deadline.
+    /// `ChunkChanged` when a chunk has changed; other codes when a chain did not do this before the
+    /// deadline.
     pub fn cut_chunks<'a>(
         &'a self,
         inode: InodeId,
@@ -363,8 +365,8 @@ impl StorageClient {
         })
     }
 
-    /// Removes the chunks that one chain holds of a file whose layout is not known any more, and returns their
-    /// number.
+    /// Removes the chunks that one chain holds of a file whose layout is not known any more, and
+    /// returns their number.
     ///
     /// # Errors
     /// When the chain did not do this before the deadline. Another call continues the work.
@@ -473,14 +475,16 @@ impl Shared {
         result
     }
 
-    /// Removes the chunks on one chain. The time limit starts again with each page, so a long file may take long.
+    /// Removes the chunks on one chain. The time limit starts again with each page, so a long file
+    /// may take long.
     async fn remove_on(
         self: &Arc<Self>,
         chain: ChainId,
         inode: InodeId,
         indices: &RangeInclusive<u32>,
     ) -> Result<u64, Status> {
-        // Not the layout of the file, because a faulty client may have written chunks that belong on another chain.
+        // Not the layout of the file, because a faulty client may have written chunks that belong
+        // on another chain.
         let layout = &stripe::only_on(&self.routing.current(), chain)?;
         let (mut removed, mut from) = (0, Some(*indices.start()));
         while let Some(from_index) = from.filter(|index| indices.contains(index)) {
@@ -498,8 +502,9 @@ impl Shared {
         Ok(removed)
     }
 
-    /// Removes the chunks of a page that belong on another chain of the stripe `columns`, and returns the others. Only a faulty client writes
-    /// such chunks. A truncate would cut them on the other chain, and find them again and again.
+    /// Removes the chunks of a page that belong on another chain of the stripe `columns`, and
+    /// returns the others. Only a faulty client writes such chunks. A truncate would cut them on
+    /// the other chain, and find them again and again.
     async fn without_strays(
         self: &Arc<Self>,
         chain: ChainId,
@@ -557,7 +562,8 @@ impl Shared {
             .await
     }
 
-    /// Asks the head of a chain until its answer is valid. A request about one `file` shows its capability.
+    /// Asks the head of a chain until its answer is valid. A request about one `file` shows its
+    /// capability.
     pub(super) async fn ask_head<M: Rpc>(
         &self,
         chain: ChainId,
@@ -607,8 +613,8 @@ impl Shared {
     }
 }
 
-/// The error of a removal that failed after it had removed `removed` chunks. Its outcome is a refusal only if this
-/// number is 0.
+/// The error of a removal that failed after it had removed `removed` chunks. Its outcome is a
+/// refusal only if this number is 0.
 fn partly(removed: u64, status: Status) -> Status {
     if removed == 0 {
         status
@@ -617,8 +623,8 @@ fn partly(removed: u64, status: Status) -> Status {
     }
 }
 
-/// The first chunk that loses bytes when a file is cut, and how many of its bytes stay. `None`: there cannot be such
-/// a chunk.
+/// The first chunk that loses bytes when a file is cut, and how many of its bytes stay. `None`:
+/// there cannot be such a chunk.
 fn boundary(layout: &Layout, length: u64) -> Option<(u32, u32)> {
     let size = u64::from(layout.chunk_size.max(1));
     let first = u32::try_from(length / size).ok()?;

@@ -1,10 +1,12 @@
-//! Reads ranges of files. Each part of a range is read from a serving replica of its chain, directly into its part of
-//! the caller's buffer. `machine` decides what happens to each part, and `requests` sends them. A single read is a batch of one.
+//! Reads ranges of files. Each part of a range is read from a serving replica of its chain,
+//! directly into its part of the caller's buffer. `machine` decides what happens to each part, and
+//! `requests` sends them. A single read is a batch of one.
 //!
-//! Missing chunks, and bytes behind the end of a short chunk, read as zeros. The caller limits the range to the
-//! length of the file, and learns when bytes were missing, which need not be a hole (`Found`). A transport
-//! may still hold the buffer of a part after a timeout, and so may a replica that was abandoned for a faster one. The
-//! part then continues with a new buffer, and the range is put together at the end.
+//! Missing chunks, and bytes behind the end of a short chunk, read as zeros. The caller limits the
+//! range to the length of the file, and learns when bytes were missing, which need not be a hole
+//! (`Found`). A transport may still hold the buffer of a part after a timeout, and so may a replica
+//! that was abandoned for a faster one. The part then continues with a new buffer, and the range is
+//! put together at the end.
 
 mod decode;
 mod machine;
@@ -91,8 +93,8 @@ struct Call {
 type Parts = SmallVec<[(Wanted, Destination); 1]>;
 
 impl StorageClient {
-    /// Fills `buf` with the bytes of a file from `offset` on. Returns the buffer even after a failure, when its
-    /// content is undefined.
+    /// Fills `buf` with the bytes of a file from `offset` on. Returns the buffer even after a
+    /// failure, when its content is undefined.
     pub async fn read(
         &self,
         inode: InodeId,
@@ -111,8 +113,9 @@ impl StorageClient {
         (done.result, done.buf)
     }
 
-    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Returns a buffer if the bytes are there instead: the
-    /// transport cannot write to such memory, or another replica was asked. Without one, only `Found::All` means that the range is filled.
+    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Returns a buffer if
+    /// the bytes are there instead: the transport cannot write to such memory, or another replica
+    /// was asked. Without one, only `Found::All` means that the range is filled.
     ///
     /// **A late replica may write to the range until the caller has ended its loan.**
     ///
@@ -134,8 +137,8 @@ impl StorageClient {
         Ok((found, buffer_of(ended.into)))
     }
 
-    /// Like `read_into`, for a range that may have several shards. Only `Found::All` means that it is filled. Nothing writes to it afterwards,
-    /// so it can be used for another layer.
+    /// Like `read_into`, for a range that may have several shards. Only `Found::All` means that it
+    /// is filled. Nothing writes to it afterwards, so it can be used for another layer.
     pub(super) async fn land(
         &self,
         layer: InodeId,
@@ -171,7 +174,8 @@ impl StorageClient {
         })
     }
 
-    /// Reads many ranges of many files, each as `read` does. They begin at once, and end in any order, each as soon as possible.
+    /// Reads many ranges of many files, each as `read` does. They begin at once, and end in any
+    /// order, each as soon as possible.
     pub fn read_many<'a>(&self, ranges: impl IntoIterator<Item = ReadRange<'a>>) -> Reads {
         let ranges = ranges.into_iter();
         let (mut parts, mut long, mut empty) = (Parts::new(), Vec::new(), Vec::new());
@@ -290,7 +294,8 @@ impl Drop for Call {
 }
 
 impl Reads {
-    /// The range that ends next; `None` when all have ended. Nothing is lost when the returned future is dropped.
+    /// The range that ends next; `None` when all have ended. Nothing is lost when the returned
+    /// future is dropped.
     pub async fn next(&mut self) -> Option<RangeRead> {
         loop {
             if let Some(read) = self.ready() {

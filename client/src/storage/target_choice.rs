@@ -1,15 +1,16 @@
 //! Chooses the serving replica of a chain that a read asks (protocol D5).
 //!
-//! The adaptive choice estimates how long each replica will take: its recent latency, multiplied by the reads of this
-//! client that are under way there, including the new one. Latency is measured for each disk; missing answers and reads
-//! under way are counted for each node, so that the client learns about a node from the reads of all its chains.
-//! Replicas that are about as fast as the best one count as equal and are asked in turn. Otherwise all clients that see
-//! the same small difference would ask the same replica. The measured latency of a slow replica decreases with time,
-//! because the client would never see that it has recovered if it did not ask.
+//! The adaptive choice estimates how long each replica will take: its recent latency, multiplied by
+//! the reads of this client that are under way there, including the new one. Latency is measured
+//! for each disk; missing answers and reads under way are counted for each node, so that the client
+//! learns about a node from the reads of all its chains. Replicas that are about as fast as the
+//! best one count as equal and are asked in turn. Otherwise all clients that see the same small
+//! difference would ask the same replica. The measured latency of a slow replica decreases with
+//! time, because the client would never see that it has recovered if it did not ask.
 //!
-//! A small read joins a request that is about to be sent to one of these equal replicas, because both ends and the
-//! network then handle one message instead of two. The number of reads under way may differ only by a limited amount
-//! because of this.
+//! A small read joins a request that is about to be sent to one of these equal replicas, because
+//! both ends and the network then handle one message instead of two. The number of reads under way
+//! may differ only by a limited amount because of this.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,15 +26,15 @@ use types::{
 const AVOID: Duration = Duration::from_secs(3);
 /// The weight of the newest latency in the average: an eighth.
 const WEIGHT_SHIFT: u32 = 3;
-/// The difference between a slow replica and the best one halves each time this has passed without an answer of the
-/// slow one.
+/// The difference between a slow replica and the best one halves each time this has passed without
+/// an answer of the slow one.
 const FORGIVE: Duration = Duration::from_secs(1);
-/// A replica counts as equal to the best one up to twice its latency plus this, because smaller differences are
-/// chance.
+/// A replica counts as equal to the best one up to twice its latency plus this, because smaller
+/// differences are chance.
 const SLACK_MICROS: u64 = 200;
 
-/// How many more reads a replica may have under way than the least used of its equals, when reads join a request to
-/// it.
+/// How many more reads a replica may have under way than the least used of its equals, when reads
+/// join a request to it.
 const JOINED_MAX: u64 = 16;
 
 /// How reads choose among the serving replicas.
@@ -46,8 +47,8 @@ pub enum ReplicaChoice {
     RoundRobin,
     /// The head. When it fails, the others in order.
     Head,
-    /// The last serving target, which never has to ask another one for the committed version. When it fails, the one
-    /// before it.
+    /// The last serving target, which never has to ask another one for the committed version. When
+    /// it fails, the one before it.
     Tail,
 }
 
@@ -127,9 +128,9 @@ impl TargetChoice {
         }
     }
 
-    /// Chooses among the serving targets of `chain`. The targets in `tried` failed in this operation and are chosen
-    /// only when no other is left. `is_leaving` tells whether a request to a node can be joined. Returns `None` when
-    /// no target serves.
+    /// Chooses among the serving targets of `chain`. The targets in `tried` failed in this
+    /// operation and are chosen only when no other is left. `is_leaving` tells whether a request to
+    /// a node can be joined. Returns `None` when no target serves.
     pub(crate) fn choose(
         &self,
         map: &RoutingInfo,
@@ -223,7 +224,8 @@ impl Latency {
         u32::try_from(idle.as_millis() / FORGIVE.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// The average after a newer latency. Old latencies count as little here as in `Candidate::cost`.
+    /// The average after a newer latency. Old latencies count as little here as in
+    /// `Candidate::cost`.
     fn mean_with(self, newer: u64, now: Instant) -> u64 {
         let difference = self.micros.abs_diff(newer);
         let kept = difference - (difference >> WEIGHT_SHIFT);

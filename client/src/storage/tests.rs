@@ -232,7 +232,8 @@ async fn an_update_refused_by_a_former_head_goes_to_the_new_one() {
     );
 }
 
-/// How long `work` takes when node 1, the head, hangs and becomes the last target of its chains 3 s later.
+/// How long `work` takes when node 1, the head, hangs and becomes the last target of its chains 3 s
+/// later.
 async fn while_the_head_hangs<T>(fixture: &Fixture, work: impl Future<Output = T>) -> Duration {
     fixture.fault(1, Fault::LoseReply);
     let started = fixture.env.now();

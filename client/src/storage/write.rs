@@ -1,9 +1,11 @@
-//! Updates of chunks. Each goes to the head of its chunk's chain and is repeated until its outcome is known.
+//! Updates of chunks. Each goes to the head of its chunk's chain and is repeated until its outcome
+//! is known.
 //!
-//! Updates for one head share a request (`write_request`) and run in parallel there. Each update has a channel of its
-//! own, so it runs exactly once independently of the others: an update that failed is repeated under its tag, and when
-//! a reply is lost, all updates of the request are. An update takes its channel before its permit to send, so that
-//! updates never wait for each other in a circle.
+//! Updates for one head share a request (`write_request`) and run in parallel there. Each update
+//! has a channel of its own, so it runs exactly once independently of the others: an update that
+//! failed is repeated under its tag, and when a reply is lost, all updates of the request are. An
+//! update takes its channel before its permit to send, so that updates never wait for each other in
+//! a circle.
 
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
@@ -67,12 +69,13 @@ impl WriteRange<'_> {
 pub struct RangeWritten {
     /// Its position among the ranges of the call.
     pub index: usize,
-    /// On success the range is durable and committed on every serving replica. On failure parts of it may be written,
-    /// unless `Status::outcome` says that it was refused.
+    /// On success the range is durable and committed on every serving replica. On failure parts of
+    /// it may be written, unless `Status::outcome` says that it was refused.
     pub result: Result<(), Status>,
 }
 
-/// Many writes under way. The outcome of those that are not done when this is dropped stays unknown.
+/// Many writes under way. The outcome of those that are not done when this is dropped stays
+/// unknown.
 pub struct Writes<'a> {
     shared: &'a Arc<Shared>,
     deadline: Instant,
@@ -103,11 +106,12 @@ struct Unfinished {
 }
 
 impl StorageClient {
-    /// Writes `data` at `offset` of a file. On success it is durable and committed on every serving replica.
+    /// Writes `data` at `offset` of a file. On success it is durable and committed on every serving
+    /// replica.
     ///
     /// # Errors
-    /// `NoSpace` is returned at once, any other error only after the deadline. Parts may have been written, unless
-    /// `Status::outcome` says that the write was refused.
+    /// `NoSpace` is returned at once, any other error only after the deadline. Parts may have been
+    /// written, unless `Status::outcome` says that the write was refused.
     pub async fn write(
         &self,
         inode: InodeId,
@@ -134,8 +138,9 @@ impl StorageClient {
         done.expect("one range has one end").result
     }
 
-    /// Like `write`, for a range of one chunk, from sealed memory of a program (protocol ZC6). If the bytes change meanwhile or may not be read,
-    /// this fails, and the loan says that the write is withdrawn. It has then run completely or not at all.
+    /// Like `write`, for a range of one chunk, from sealed memory of a program (protocol ZC6). If
+    /// the bytes change meanwhile or may not be read, this fails, and the loan says that the write
+    /// is withdrawn. It has then run completely or not at all.
     ///
     /// # Errors
     /// As `write`, and `InvalidArgument` if the range is not inside of one chunk.
@@ -159,8 +164,8 @@ impl StorageClient {
         Ok(())
     }
 
-    /// Writes as much of `data` at `offset` as belongs to one chunk, if `guard` holds there. Returns how many bytes that
-    /// were. `record` counts them.
+    /// Writes as much of `data` at `offset` as belongs to one chunk, if `guard` holds there.
+    /// Returns how many bytes that were. `record` counts them.
     ///
     /// # Errors
     /// Those of the guard; else as `write`.
@@ -199,8 +204,8 @@ impl StorageClient {
         Ok(length)
     }
 
-    /// Creates the first chunk of a range without bytes, unless it exists. Returns a guard for `append` that holds until
-    /// the chunk is changed or removed (protocol L8).
+    /// Creates the first chunk of a range without bytes, unless it exists. Returns a guard for
+    /// `append` that holds until the chunk is changed or removed (protocol L8).
     ///
     /// # Errors
     /// `NotAtEnd` if the chunk has bytes in the range or behind it; else as `write`.
@@ -218,8 +223,9 @@ impl StorageClient {
         Ok(Guard::Until(found.commit_version))
     }
 
-    /// Writes many ranges of many files, each as `write` does. They have no order: each range starts and ends as soon
-    /// as it can. Where two ranges overlap, either may win, and not the same one in each chunk.
+    /// Writes many ranges of many files, each as `write` does. They have no order: each range
+    /// starts and ends as soon as it can. Where two ranges overlap, either may win, and not the
+    /// same one in each chunk.
     pub fn write_many<'a>(&'a self, ranges: Vec<WriteRange<'a>>) -> Writes<'a> {
         let mut writes = Writes::new(&self.shared, self.deadline());
         for (index, range) in ranges.into_iter().enumerate() {
@@ -281,8 +287,8 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// The range that ends next; `None` when all have ended. Updates make progress only while the caller waits here.
-    /// Nothing is lost when the returned future is dropped.
+    /// The range that ends next; `None` when all have ended. Updates make progress only while the
+    /// caller waits here. Nothing is lost when the returned future is dropped.
     pub async fn next(&mut self) -> Option<RangeWritten> {
         loop {
             if let Some(ended) = self.ended.pop_front() {
@@ -327,8 +333,8 @@ impl<'a> Writes<'a> {
         jobs
     }
 
-    /// An update of a range has ended. The range ends with its last update, even when one has failed: the outcome of an
-    /// update that is abandoned would be unknown.
+    /// An update of a range has ended. The range ends with its last update, even when one has
+    /// failed: the outcome of an update that is abandoned would be unknown.
     fn end(&mut self, index: usize, result: Result<(), Status>) {
         let range = &mut self.ranges[index];
         range.missing -= 1;
@@ -368,7 +374,8 @@ fn withdraw(from: &ProgramBuf) -> Status {
 /// The pause between two attempts while cached chunks are evicted. Each attempt sends the data.
 const EVICTION_PAUSE: Duration = Duration::from_millis(100);
 
-/// The disk will have space again, so buffered data has to be kept as if the chain did not answer (protocol DS11).
+/// The disk will have space again, so buffered data has to be kept as if the chain did not answer
+/// (protocol DS11).
 fn waiting_for_space(refusal: Status) -> Status {
     let message = format!(
         "{}; a mover has to evict chunks of data sets",
@@ -383,8 +390,8 @@ fn channels_in_use() -> Status {
 }
 
 impl Shared {
-    /// Makes updates without payload, each exactly once; returns how many. All run to their end, even when one has
-    /// failed.
+    /// Makes updates without payload, each exactly once; returns how many. All run to their end,
+    /// even when one has failed.
     ///
     /// # Errors
     /// The first failure. It is a refusal only when none of the updates has run.
@@ -414,7 +421,8 @@ impl Shared {
         }
     }
 
-    /// Runs one update exactly once. `append` counts its bytes if it is a part of an append. It waits while chunks of data sets take its space.
+    /// Runs one update exactly once. `append` counts its bytes if it is a part of an append. It
+    /// waits while chunks of data sets take its space.
     ///
     /// # Errors
     /// `Status::outcome` says whether the update may have run.
@@ -484,8 +492,8 @@ impl Shared {
         result
     }
 
-    /// Sends an update under its tag until its outcome is known. Also returns whether it is. `may_have_run` is true if it was
-    /// sent before.
+    /// Sends an update under its tag until its outcome is known. Also returns whether it is.
+    /// `may_have_run` is true if it was sent before.
     pub(super) async fn repeat(
         self: &Arc<Self>,
         job: &Job<'_>,

@@ -1,4 +1,5 @@
-//! Sends updates to the heads of their chains. Those for one node share a request (`gather`, protocol W13).
+//! Sends updates to the heads of their chains. Those for one node share a request (`gather`,
+//! protocol W13).
 
 use std::sync::Arc;
 
@@ -97,7 +98,8 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// An update that changes nothing. Once it has run under the tag of this one, this one has either run or never will (protocol ZC6).
+    /// An update that changes nothing. Once it has run under the tag of this one, this one has
+    /// either run or never will (protocol ZC6).
     pub(super) fn cancellation(&self) -> Self {
         let length = self.layout.chunk_size;
         Self::without_payload(self.layout, self.chunk, Update::Truncate { length })
@@ -112,9 +114,11 @@ impl<'a> Job<'a> {
 /// Why an attempt has not made an update (protocol W14).
 #[derive(Clone, Debug)]
 pub(super) enum NotDone {
-    /// The head refused the update permanently. It refuses every copy of it as well, so no earlier attempt will run.
+    /// The head refused the update permanently. It refuses every copy of it as well, so no earlier
+    /// attempt will run.
     Refused(Status),
-    /// This attempt changed nothing, because it did not reach the head. Earlier attempts may have run.
+    /// This attempt changed nothing, because it did not reach the head. Earlier attempts may have
+    /// run.
     NotRun(Status),
     /// The update may have run, or may still run.
     Unknown(Status),
@@ -126,8 +130,8 @@ impl NotDone {
         if status.is_final_refusal() {
             return Self::Refused(status);
         }
-        // The head does not remember a refusal that a repetition may cure, so a late copy of this request may still
-        // run.
+        // The head does not remember a refusal that a repetition may cure, so a late copy of this
+        // request may still run.
         Self::Unknown(status)
     }
 

@@ -1,6 +1,7 @@
 //! The requests of the controller to the metadata servers.
 //!
-//! It connects at the first call, and again after its key was refused. So it starts without the cluster, and takes a new key from its file.
+//! It connects at the first call, and again after its key was refused. So it starts without the
+//! cluster, and takes a new key from its file.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -36,7 +37,8 @@ use crate::{
     volume::{CLAIMS, Parameters, Volume, wrong_key},
 };
 
-/// A call that waits for the connection of another one has at least this time for its own attempt, so that it learns the reason too.
+/// A call that waits for the connection of another one has at least this time for its own attempt,
+/// so that it learns the reason too.
 const CONNECT_MIN: Duration = Duration::from_millis(200);
 
 /// The controller's connection to the metadata servers, which is made when a call needs it.
@@ -119,7 +121,8 @@ impl Claims {
     ) -> Result<InnerTree, Status> {
         let limits = parameters.limits(bytes)?;
         let call = self.begin().await?;
-        // Kubernetes does not delete a volume that was refused, so the claim must not exist by then.
+        // Kubernetes does not delete a volume that was refused, so the claim must not exist by
+        // then.
         let map = call.connection.client.routing.current();
         if let Some(table) = parameters
             .table

@@ -1,4 +1,5 @@
-//! Bind mounts (protocol KU8, KU9). A mount gets its flags before it is attached, so a read-only one is never writable.
+//! Bind mounts (protocol KU8, KU9). A mount gets its flags before it is attached, so a read-only
+//! one is never writable.
 //!
 //! No function reads the table of all mounts, whose length grows with the number of pods.
 
@@ -57,14 +58,16 @@ pub(super) fn detach(directory: &OwnedFd, flags: MountAttrFlags) -> io::Result<O
     } else {
         MountAttrFlags::empty()
     };
-    // `struct mount_attr` of mount_setattr(2). Private, so that what is mounted in one pod appears in no other.
+    // `struct mount_attr` of mount_setattr(2). Private, so that what is mounted in one pod appears
+    // in no other.
     let attributes: [u64; 4] = [
         flags.bits().into(),
         cleared.bits().into(),
         libc::MS_PRIVATE,
         0,
     ];
-    // SAFETY: the path is an empty C string, and the kernel reads only as many bytes as the array has.
+    // SAFETY: the path is an empty C string, and the kernel reads only as many bytes as the array
+    // has.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -98,7 +101,8 @@ pub(super) fn mounted_at(path: &Path) -> Result<Option<DirectoryId>, Errno> {
     }
 }
 
-/// Makes the target, and attaches the mount there unless its directory is there already. Replaces any other mount.
+/// Makes the target, and attaches the mount there unless its directory is there already. Replaces
+/// any other mount.
 pub(super) fn attach(mount: &OwnedFd, target: &Path) -> Result<Bound, Status> {
     let source = statx(
         mount,

@@ -1,4 +1,5 @@
-//! Gives the `fsGroup` of a pod the rights to a claim, by changing only its top directory (protocol KU10).
+//! Gives the `fsGroup` of a pod the rights to a claim, by changing only its top directory
+//! (protocol KU10).
 
 use std::{io, os::fd::OwnedFd};
 

@@ -1,4 +1,5 @@
-//! The driver as a holder that never serves: it keeps the mount alive while the pod of the mount is away (protocol KU14, KU17).
+//! The driver as a holder that never serves: it keeps the mount alive while the pod of the mount is
+//! away (protocol KU14, KU17).
 
 use std::{
     fs::File,
@@ -21,7 +22,8 @@ use super::{bind, source};
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long it stays in any case when it is asked to end.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
-/// How long it waits at its end for another holder, if it is the only one. Kubernetes waits for 30 s by default.
+/// How long it waits at its end for another holder, if it is the only one. Kubernetes waits for
+/// 30 s by default.
 const LEAVE_LIMIT: Duration = Duration::from_secs(20);
 
 /// Keeps the descriptors of the mount open while the mount's own pod is away.
@@ -77,7 +79,8 @@ impl Holding {
         })
     }
 
-    /// Ends the mount whenever nothing has served it for `limit`. Returns only if no other holder can reach this one any more.
+    /// Ends the mount whenever nothing has served it for `limit`. Returns only if no other holder
+    /// can reach this one any more.
     pub(super) async fn watch(&self, limit: Duration) -> anyhow::Error {
         let mut served = self.env.now();
         loop {

@@ -23,12 +23,14 @@ use super::{
     source::FUSE,
 };
 
-/// After this time, the mount gives up the quota and reports the numbers of the whole file system (protocol HD5).
+/// After this time, the mount gives up the quota and reports the numbers of the whole file system
+/// (protocol HD5).
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// The threads that may wait for the mount.
 const THREADS_MAX: usize = 64;
 
-/// The total, free and available amount, of bytes and then of inodes. Less is available than free if the cluster has less than the quota.
+/// The total, free and available amount, of bytes and then of inodes. Less is available than free
+/// if the cluster has less than the quota.
 type Usage = [[u64; 3]; 2];
 /// `None` until the request has ended. Its sender is dropped without a result if it was too late.
 type Answer = watch::Receiver<Option<Result<Usage, Errno>>>;

@@ -13,7 +13,8 @@ const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const CLUSTER: &str = "penstock.io/cluster";
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// A Secret with all fields that the API server has sent. Its version is among them, so it cannot replace a newer one.
+/// A Secret with all fields that the API server has sent. Its version is among them, so it cannot
+/// replace a newer one.
 pub(super) struct Secret(Value);
 
 impl Secret {

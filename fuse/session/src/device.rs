@@ -88,7 +88,8 @@ pub(crate) enum Location {
 pub(crate) struct Device {
     file: File,
     waiting: Mutex<HashMap<u64, Waiting>>,
-    /// Twice the number of reads from the device, plus 1 until the request of the last one is in `waiting`.
+    /// Twice the number of reads from the device, plus 1 until the request of the last one is in
+    /// `waiting`.
     reads: AtomicU64,
     /// How many requests there were so far, and how many of them were write-backs.
     begun: AtomicU64,
@@ -129,13 +130,13 @@ impl Device {
         file.map(Self::from)
     }
 
-    /// Opens another device for the same mount, so that several threads can read requests without a common lock in the
-    /// kernel.
+    /// Opens another device for the same mount, so that several threads can read requests without a
+    /// common lock in the kernel.
     pub(crate) fn duplicate(&self) -> io::Result<Self> {
         let other = Self::open()?;
         let number = u32::try_from(self.file.as_raw_fd()).unwrap_or_default();
-        // SAFETY: this command expects a pointer to the number of a descriptor, which is a u32, and changes nothing in this
-        // process.
+        // SAFETY: this command expects a pointer to the number of a descriptor, which is a u32, and
+        // changes nothing in this process.
         let duplicated = unsafe { ioctl::ioctl(&other, Setter::<CLONE, u32>::new(number)) };
         duplicated.map_err(io::Error::from).map(|()| other)
     }
@@ -225,15 +226,17 @@ impl Device {
 
     /// Whether the kernel waits for the answer to a request that the previous process has read.
     ///
-    /// The reply says that an interrupt of the request should be sent again later. The kernel refuses this in different ways:
-    /// ENOENT if it does not know the request, and EINVAL if it was not interrupted.
+    /// The reply says that an interrupt of the request should be sent again later. The kernel
+    /// refuses this in different ways: ENOENT if it does not know the request, and EINVAL if it was
+    /// not interrupted.
     pub(crate) fn is_asked(&self, number: u64) -> bool {
         let again = -Errno::AGAIN.raw_os_error();
         let sent = self.send(number | INTERRUPT_BIT, again, &[]);
         sent.map_err(|error| Errno::from_io_error(&error)) != Err(Some(Errno::NOENT))
     }
 
-    /// Notes that the thread that waits for a request has got a signal. Returns `None` if the request was answered.
+    /// Notes that the thread that waits for a request has got a signal. Returns `None` if the
+    /// request was answered.
     pub(crate) fn interrupt(&self, number: u64) -> Option<Asker> {
         let mut requests = self.waiting.lock();
         let waiting = requests.get_mut(&number)?;
@@ -248,8 +251,8 @@ impl Device {
             .is_none_or(|waiting| waiting.is_interrupted)
     }
 
-    /// Answers a request, unless it has an answer. `error` is 0 or an errno. Returns whether the kernel has taken this
-    /// answer.
+    /// Answers a request, unless it has an answer. `error` is 0 or an errno. Returns whether the
+    /// kernel has taken this answer.
     pub(crate) fn answer(&self, number: u64, error: i32, content: &[&[u8]]) -> bool {
         let mut requests = self.waiting.lock();
         // Its copy is dropped after the answer was sent.
@@ -286,7 +289,8 @@ impl Device {
         Ok(())
     }
 
-    /// Sends a notification that ends with one more byte, which the kernel cannot read. It fails with EFAULT when it comes to that byte.
+    /// Sends a notification that ends with one more byte, which the kernel cannot read. It fails
+    /// with EFAULT when it comes to that byte.
     pub(crate) fn send_with_bad_byte(&self, code: i32, content: &[u8]) -> io::Result<()> {
         let length = size_of::<abi::fuse_out_header>() + content.len() + 1;
         let header = abi::fuse_out_header {
@@ -303,7 +307,8 @@ impl Device {
             iov_base: start.cast(),
             iov_len,
         });
-        // SAFETY: `parts` has two entries. The kernel only reads what they point to, and checks the addresses.
+        // SAFETY: `parts` has two entries. The kernel only reads what they point to, and checks the
+        // addresses.
         match unsafe { libc::writev(self.file.as_raw_fd(), parts.as_ptr(), 2) } {
             -1 => Err(io::Error::last_os_error()),
             _ => Ok(()),
@@ -311,7 +316,8 @@ impl Device {
     }
 }
 
-/// The number of an interrupt is that of its request with this bit (`FUSE_INT_REQ_BIT` in the kernel).
+/// The number of an interrupt is that of its request with this bit (`FUSE_INT_REQ_BIT` in the
+/// kernel).
 pub(crate) const INTERRUPT_BIT: u64 = 1;
 
 /// The header, and up to three parts of the content.

@@ -1,10 +1,12 @@
-//! The protocol between the Linux kernel and a process that serves a file system (`linux/fuse.h`, fuse(4)).
+//! The protocol between the Linux kernel and a process that serves a file system (`linux/fuse.h`,
+//! fuse(4)).
 //!
-//! `Session` mounts a file system. Its threads read requests and give them to a `Handler`, which answers each through a
-//! `Reply`, at once or later, from any thread. This crate knows the form of requests and replies, and nothing of files.
+//! `Session` mounts a file system. Its threads read requests and give them to a `Handler`, which
+//! answers each through a `Reply`, at once or later, from any thread. This crate knows the form of
+//! requests and replies, and nothing of files.
 //!
-//! Invariants: each request gets exactly one reply. A request that cannot be read is refused, and nothing that the kernel
-//! sends ends the process.
+//! Invariants: each request gets exactly one reply. A request that cannot be read is refused, and
+//! nothing that the kernel sends ends the process.
 
 mod capabilities;
 mod device;

@@ -1,4 +1,5 @@
-//! Mounting and unmounting: with the system calls, which only root may use, or with the program `fusermount3`.
+//! Mounting and unmounting: with the system calls, which only root may use, or with the program
+//! `fusermount3`.
 
 use std::{
     ffi::CString,
@@ -43,7 +44,8 @@ pub struct MountOptions {
     pub allows_exec: bool,
     /// All users may use it, and not only the one that mounts it.
     pub allows_others: bool,
-    /// The file system checks all permissions. Otherwise the kernel checks them first, with the attributes that it has.
+    /// The file system checks all permissions. Otherwise the kernel checks them first, with the
+    /// attributes that it has.
     pub checks_permissions: bool,
 }
 
@@ -161,8 +163,8 @@ fn receive_descriptor(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
     Ok(rights.next().and_then(|mut rights| rights.next()))
 }
 
-/// Unmounts a directory, from any process. With `is_lazy` this also works while files are open in it: the directory is free
-/// at once, and the files can be used as long as their daemon runs.
+/// Unmounts a directory, from any process. With `is_lazy` this also works while files are open in
+/// it: the directory is free at once, and the files can be used as long as their daemon runs.
 ///
 /// # Errors
 /// `ResourceBusy` when files are open in it; and when the system refuses.

@@ -18,11 +18,11 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// Makes the kernel drop the attributes of an inode, and its pages from `offset` on, `length` bytes or all with 0.
-    /// With a negative offset it keeps the pages.
+    /// Makes the kernel drop the attributes of an inode, and its pages from `offset` on, `length`
+    /// bytes or all with 0. With a negative offset it keeps the pages.
     ///
-    /// Changed pages are written back first, so this must not run in a thread that reads requests. Returns false if the kernel does
-    /// not know the inode.
+    /// Changed pages are written back first, so this must not run in a thread that reads requests.
+    /// Returns false if the kernel does not know the inode.
     ///
     /// # Errors
     /// When the file system is not mounted any more.
@@ -35,10 +35,11 @@ impl Notifier {
         self.notify(Code::FUSE_NOTIFY_INVAL_INODE, &[content.as_bytes()])
     }
 
-    /// Raises the length that the kernel has of a file, and changes none of its bytes. This must not run in a thread that reads requests.
+    /// Raises the length that the kernel has of a file, and changes none of its bytes. This must
+    /// not run in a thread that reads requests.
     ///
-    /// Only the notification that stores bytes does that. The kernel raises the length first (`fuse_notify_store` in Linux), and then finds
-    /// that it cannot read the bytes.
+    /// Only the notification that stores bytes does that. The kernel raises the length first
+    /// (`fuse_notify_store` in Linux), and then finds that it cannot read the bytes.
     ///
     /// # Errors
     /// When the file system is not mounted any more.
@@ -61,8 +62,9 @@ impl Notifier {
         }
     }
 
-    /// Returns when the requests have their answers with which the kernel has begun to write back pages of an inode. Before Linux 6.16,
-    /// `drop_inode` does not wait for them. `background_max` is the limit of the session. This must not run in a thread that reads requests.
+    /// Returns when the requests have their answers with which the kernel has begun to write back
+    /// pages of an inode. Before Linux 6.16, `drop_inode` does not wait for them. `background_max`
+    /// is the limit of the session. This must not run in a thread that reads requests.
     ///
     /// # Errors
     /// When the file system is not mounted any more.

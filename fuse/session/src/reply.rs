@@ -35,8 +35,9 @@ impl From<&Entry> for abi::fuse_entry_out {
 
 /// The reply to a request. Each method sends it. If it is dropped before, the program gets EIO.
 ///
-/// A request can be answered early, with [`Interrupted::end`](crate::Interrupted::end). Then the kernel does not get the
-/// later answer. Methods whose answer the kernel has to remember return whether the kernel has got it.
+/// A request can be answered early, with [`Interrupted::end`](crate::Interrupted::end). Then the
+/// kernel does not get the later answer. Methods whose answer the kernel has to remember return
+/// whether the kernel has got it.
 #[derive(Debug)]
 pub struct Reply {
     device: Arc<Device>,
@@ -131,19 +132,21 @@ impl Reply {
         self.value(&abi::fuse_entry_out::from(entry))
     }
 
-    /// An open file or directory. If this returns true, the kernel closes `handle` later. `flags` are `FOPEN_*`.
+    /// An open file or directory. If this returns true, the kernel closes `handle` later. `flags`
+    /// are `FOPEN_*`.
     pub fn opened(self, handle: u64, flags: u32) -> bool {
         self.value(&open_out(handle, flags))
     }
 
-    /// A file that was created and opened. If this returns true, the kernel counts a lookup and closes `handle` later.
+    /// A file that was created and opened. If this returns true, the kernel counts a lookup and
+    /// closes `handle` later.
     pub fn created(mut self, entry: &Entry, handle: u64, flags: u32) -> bool {
         let (entry, opened) = (abi::fuse_entry_out::from(entry), open_out(handle, flags));
         self.send(0, &[entry.as_bytes(), opened.as_bytes()])
     }
 
-    /// The entries of a directory. If this returns true, the kernel counts a lookup of each inode whose attributes they
-    /// contain.
+    /// The entries of a directory. If this returns true, the kernel counts a lookup of each inode
+    /// whose attributes they contain.
     pub fn entries(mut self, entries: &Entries) -> bool {
         self.send(0, &[&entries.bytes])
     }
@@ -199,15 +202,16 @@ impl Entries {
         }
     }
 
-    /// Adds a name. The kernel uses `next` to ask for the entry after this one. `mode` is that of the inode.
+    /// Adds a name. The kernel uses `next` to ask for the entry after this one. `mode` is that of
+    /// the inode.
     ///
     /// Returns false if there is no space left.
     pub fn add(&mut self, name: &[u8], inode: u64, mode: u32, next: u64) -> bool {
         self.push(&[], name, inode, mode, next)
     }
 
-    /// Adds a name, given with its inode and the mode of that. If there is an `entry`, the kernel counts a lookup of the
-    /// inode. `.` and `..` have none.
+    /// Adds a name, given with its inode and the mode of that. If there is an `entry`, the kernel
+    /// counts a lookup of the inode. `.` and `..` have none.
     ///
     /// Returns false if there is no space left.
     pub fn add_with_attributes(

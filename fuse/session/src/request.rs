@@ -11,7 +11,8 @@ pub struct Header {
     pub number: u64,
     /// The inode that it is about: for operations on names, the directory.
     pub inode: u64,
-    /// The user with whose rights the thread accesses files. Requests that the kernel makes by itself have user 0.
+    /// The user with whose rights the thread accesses files. Requests that the kernel makes by
+    /// itself have user 0.
     pub uid: u32,
     /// The group with whose rights it accesses files.
     pub gid: u32,
@@ -28,7 +29,8 @@ pub struct Request<'a> {
     pub operation: Operation<'a>,
 }
 
-/// What a request asks for. Names are without their final zero. Modes and flags are those of the system call.
+/// What a request asks for. Names are without their final zero. Modes and flags are those of the
+/// system call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields have the names of linux/fuse.h")]
 pub enum Operation<'a> {
@@ -154,8 +156,8 @@ pub enum Operation<'a> {
 impl Operation<'_> {
     /// Whether the operation may end after its program, because it changes nothing.
     ///
-    /// With an early answer to a change, data could be lost. The kernel lets other programs change the same file or directory
-    /// only after the answer, so this change could replace a later one.
+    /// With an early answer to a change, data could be lost. The kernel lets other programs change
+    /// the same file or directory only after the answer, so this change could replace a later one.
     pub(crate) fn can_end_late(&self) -> bool {
         matches!(
             self,
@@ -186,12 +188,14 @@ pub enum Message<'a> {
     Request(Request<'a>),
     /// It no longer remembers inodes. It expects no reply.
     Forget(Forgotten<'a>),
-    /// A thread that waits for the request with this number has got a signal. The kernel expects no reply to this message.
+    /// A thread that waits for the request with this number has got a signal. The kernel expects no
+    /// reply to this message.
     Interrupt {
         /// The number of the request.
         number: u64,
     },
-    /// It answers the notification with this number that has asked for cached data. It expects no reply.
+    /// It answers the notification with this number that has asked for cached data. It expects no
+    /// reply.
     Retrieved(u64),
 }
 
@@ -225,8 +229,8 @@ impl Iterator for Forgotten<'_> {
 /// A message that has no `Message`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// An operation that this crate does not know. After the error `ENOSYS`, the kernel handles most of them by itself and
-    /// does not send them again.
+    /// An operation that this crate does not know. After the error `ENOSYS`, the kernel handles
+    /// most of them by itself and does not send them again.
     Unknown(Header),
     /// The content does not fit the operation.
     Malformed(Header),
@@ -410,7 +414,8 @@ impl<'a> Body<'a> {
                 }
             }
             Code::FUSE_SETXATTR => {
-                // Without FUSE_SETXATTR_EXT, the kernel sends only the first two numbers of `fuse_setxattr_in`.
+                // Without FUSE_SETXATTR_EXT, the kernel sends only the first two numbers of
+                // `fuse_setxattr_in`.
                 let [size, flags]: [u32; 2] = self.take()?;
                 Operation::SetXattr {
                     name: self.name()?,

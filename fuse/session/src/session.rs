@@ -25,7 +25,8 @@ use crate::{
     write_backs::Marks,
 };
 
-/// The largest request without its data: a header, the arguments, and two names or an extended attribute.
+/// The largest request without its data: a header, the arguments, and two names or an extended
+/// attribute.
 const HEAD_BYTES: usize = (64 + 4) << 10;
 
 /// Requests up to this size are copied, so that the thread can use its memory for the next one.
@@ -37,18 +38,20 @@ const MEMORY_PAUSE: Duration = Duration::from_millis(1);
 /// The bytes before a request in memory: the number of its device.
 const PLACE_BYTES: usize = size_of::<u64>();
 
-/// Handles what the kernel sends. The thread that has read a request calls these functions, and reads no other request
-/// until they return.
+/// Handles what the kernel sends. The thread that has read a request calls these functions, and
+/// reads no other request until they return.
 pub trait Handler {
-    /// Answers a request, now or later. `message` is its content, for a handler that needs it later.
+    /// Answers a request, now or later. `message` is its content, for a handler that needs it
+    /// later.
     fn request(&self, request: Request<'_>, message: &[u8], reply: Reply);
 
     /// The kernel no longer remembers inodes.
     fn forget(&self, forgotten: Forgotten<'_>);
 
-    /// A thread that waits for a reply has got a signal. Without an answer it waits on, even if the signal ends its
-    /// process. The kernel tells only the first signal during a request. This is not called for requests that change
-    /// something: they can only be asked with [`Reply::is_interrupted`].
+    /// A thread that waits for a reply has got a signal. Without an answer it waits on, even if the
+    /// signal ends its process. The kernel tells only the first signal during a request. This is
+    /// not called for requests that change something: they can only be asked with
+    /// [`Reply::is_interrupted`].
     fn interrupt(&self, interrupted: Interrupted);
 }
 
@@ -67,9 +70,11 @@ impl Interrupted {
         self.device.interrupt(self.number).is_some()
     }
 
-    /// Answers the request of a program that is being killed, unless it has an answer. Its operation may go on.
+    /// Answers the request of a program that is being killed, unless it has an answer. Its
+    /// operation may go on.
     ///
-    /// The error is ENOMEM, which the program never sees. If a lookup gets EINTR, older kernels drop the name for all programs.
+    /// The error is ENOMEM, which the program never sees. If a lookup gets EINTR, older kernels
+    /// drop the name for all programs.
     pub fn end(self) {
         let errno = Errno::NOMEM.raw_os_error();
         self.device.answer(self.number, errno, &[]);
@@ -103,8 +108,9 @@ impl Unanswered {
 }
 
 impl Session {
-    /// Mounts at a directory. `negotiate` decides which capabilities of the kernel are used. Then `threads` threads have to
-    /// call [`serve`](Self::serve). `handover` keeps the requests that have no answer.
+    /// Mounts at a directory. `negotiate` decides which capabilities of the kernel are used. Then
+    /// `threads` threads have to call [`serve`](Self::serve). `handover` keeps the requests that
+    /// have no answer.
     ///
     /// # Errors
     /// When the system refuses to mount, or the kernel is older than Linux 5.4.
@@ -145,8 +151,8 @@ impl Session {
         })
     }
 
-    /// Continues the session of the previous process, which does not run any more. `devices` are what its
-    /// [`descriptors`](Self::descriptors) has returned, and `request_bytes` is its limit.
+    /// Continues the session of the previous process, which does not run any more. `devices` are
+    /// what its [`descriptors`](Self::descriptors) has returned, and `request_bytes` is its limit.
     pub fn resume(devices: Vec<OwnedFd>, request_bytes: u32, handover: &Handover) -> Self {
         let devices = devices.into_iter().map(Device::from).map(Arc::new);
         Self {
@@ -162,12 +168,14 @@ impl Session {
         self.devices.len()
     }
 
-    /// What the next process needs to continue the session. The mount ends when all copies of these descriptors are closed.
+    /// What the next process needs to continue the session. The mount ends when all copies of these
+    /// descriptors are closed.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.devices.iter().map(|device| device.as_fd()).collect()
     }
 
-    /// The requests that the previous process has read, and for whose answers the kernel still waits.
+    /// The requests that the previous process has read, and for whose answers the kernel still
+    /// waits.
     pub fn unanswered(&self) -> Vec<Unanswered> {
         let mut requests = BTreeMap::new();
         for kind in [Kind::Landing, Kind::Request] {
@@ -221,8 +229,8 @@ impl Session {
         }
     }
 
-    /// Reads requests in this thread, until the file system is unmounted. `thread` is a number below the `threads` of
-    /// [`mount`](Self::mount).
+    /// Reads requests in this thread, until the file system is unmounted. `thread` is a number
+    /// below the `threads` of [`mount`](Self::mount).
     ///
     /// # Errors
     /// When the kernel refuses to send requests.
@@ -307,8 +315,9 @@ impl Session {
             Some((_, false)) => return,
             None => {}
         }
-        // The request was answered, or another thread has read it and not noted it yet. This answer makes the kernel send the
-        // interrupt again in the second case. Only one device has the request, and the others refuse the answer.
+        // The request was answered, or another thread has read it and not noted it yet. This answer
+        // makes the kernel send the interrupt again in the second case. Only one device has the
+        // request, and the others refuse the answer.
         for device in &self.devices {
             let again = -Errno::AGAIN.raw_os_error();
             if device.send(number | INTERRUPT_BIT, again, &[]).is_ok() {

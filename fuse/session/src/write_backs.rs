@@ -1,10 +1,11 @@
 //! Waits for the pages of a file that the kernel has begun to write back.
 //!
-//! Before Linux 6.16, the kernel copies such a page, and then takes it for clean. No notification waits for the request with the copy. This
-//! request can be in the kernel's queue, in a thread that has just read it, or among those that have no answer.
+//! Before Linux 6.16, the kernel copies such a page, and then takes it for clean. No notification
+//! waits for the request with the copy. This request can be in the kernel's queue, in a thread that
+//! has just read it, or among those that have no answer.
 //!
-//! A *mark* is a request to retrieve no bytes. The kernel puts its answer at the end of the queue, so all earlier requests have been read when
-//! the mark arrives.
+//! A *mark* is a request to retrieve no bytes. The kernel puts its answer at the end of the queue,
+//! so all earlier requests have been read when the mark arrives.
 
 use std::{
     io,
@@ -24,7 +25,8 @@ use crate::{
     device::{Device, Transfer},
 };
 
-/// If a mark has not arrived after this time, another one is sent. That fails after the file system was unmounted.
+/// If a mark has not arrived after this time, another one is sent. That fails after the file system
+/// was unmounted.
 const MARK_LIMIT: Duration = Duration::from_millis(100);
 /// The pause between two checks whether requests have their answers.
 const CHECK_EVERY: Duration = Duration::from_micros(200);
@@ -49,7 +51,8 @@ impl Marks {
         self.changed.notify_all();
     }
 
-    /// Returns when threads have read all requests that are in the queue now. Fails with `NotFound` if the kernel does not know the inode.
+    /// Returns when threads have read all requests that are in the queue now. Fails with `NotFound`
+    /// if the kernel does not know the inode.
     fn pass(&self, device: &Device, inode: u64) -> io::Result<()> {
         loop {
             let mut sent = self.sent.lock();
@@ -78,7 +81,8 @@ impl Marks {
         self.pass(&devices[0], inode)?;
         let reads: Vec<_> = devices.iter().map(|device| device.read()).collect();
         for (device, read) in devices.iter().zip(reads) {
-            // A thread that waits for a request looks like one that has just got one. The kernel gives marks to the threads in turns.
+            // A thread that waits for a request looks like one that has just got one. The kernel
+            // gives marks to the threads in turns.
             while read.is_some() && device.read() == read {
                 self.pass(&devices[0], inode)?;
             }
@@ -98,7 +102,8 @@ impl Marks {
         for round in 1..=ROUNDS_MAX {
             let (answered, earlier) = (sum(Device::answered), write_backs());
             self.until_noted(devices, inode)?;
-            // With too many requests in the background, the kernel keeps write-backs out of the queue until others have their answers.
+            // With too many requests in the background, the kernel keeps write-backs out of the
+            // queue until others have their answers.
             let is_full = sum(Device::begun) - answered >= u64::from(background_max);
             let is_awaited = |transfer| is_full || transfer == Transfer::WriteBack(inode);
             for device in devices {

@@ -7,15 +7,17 @@ use crate::options::{Checker, LockScope};
 /// The largest read or write that the kernel sends: one chunk of the default size.
 pub(crate) const REQUEST_BYTES: u32 = 1 << 20;
 
-/// The kernel sends `FUSE_SYNCFS` for sync(2) and syncfs(2). Protocol 7.47 has this flag, and only root gets it.
+/// The kernel sends `FUSE_SYNCFS` for sync(2) and syncfs(2). Protocol 7.47 has this flag, and only
+/// root gets it.
 const FUSE_HAS_SYNCFS: u64 = 1 << 44;
 
 /// Each is optional: the mount works with a kernel that lacks it.
 ///
-/// ATOMIC_O_TRUNC is not among them: with it, the kernel would not stop the write-back of mapped pages while open(2) cuts the
-/// file, and old bytes could appear again.
+/// ATOMIC_O_TRUNC is not among them: with it, the kernel would not stop the write-back of mapped
+/// pages while open(2) cuts the file, and old bytes could appear again.
 const WANTED: [(&str, u64); 12] = [
-    // For NFS servers and open_by_handle_at(2): the kernel looks up `.` and `..` of inodes that it has forgotten.
+    // For NFS servers and open_by_handle_at(2): the kernel looks up `.` and `..` of inodes that it
+    // has forgotten.
     ("EXPORT_SUPPORT", abi::FUSE_EXPORT_SUPPORT as u64),
     ("ASYNC_READ", abi::FUSE_ASYNC_READ as u64),
     ("ASYNC_DIO", abi::FUSE_ASYNC_DIO as u64),
@@ -24,22 +26,23 @@ const WANTED: [(&str, u64); 12] = [
     ("READDIRPLUS_AUTO", abi::FUSE_READDIRPLUS_AUTO as u64),
     ("AUTO_INVAL_DATA", abi::FUSE_AUTO_INVAL_DATA as u64),
     ("CACHE_SYMLINKS", abi::FUSE_CACHE_SYMLINKS as u64),
-    // The metadata server removes setuid, setgid and file capabilities at a report, a truncate and a chown. Without the
-    // second flag the kernel would ask for the capabilities before each write.
+    // The metadata server removes setuid, setgid and file capabilities at a report, a truncate and
+    // a chown. Without the second flag the kernel would ask for the capabilities before each write.
     ("HANDLE_KILLPRIV", abi::FUSE_HANDLE_KILLPRIV as u64),
     ("HANDLE_KILLPRIV_V2", abi::FUSE_HANDLE_KILLPRIV_V2 as u64),
     ("DIRECT_IO_ALLOW_MMAP", abi::FUSE_DIRECT_IO_ALLOW_MMAP),
     ("HAS_SYNCFS", FUSE_HAS_SYNCFS),
 ];
 
-/// The second flag leaves the umask to the metadata server, because it has no effect in a directory with a default ACL.
+/// The second flag leaves the umask to the metadata server, because it has no effect in a directory
+/// with a default ACL.
 const ACLS: u64 = (abi::FUSE_POSIX_ACL | abi::FUSE_DONT_MASK) as u64;
 
 /// Without these flags the kernel keeps the locks itself, for the processes of this mount only.
 const CLUSTER_LOCKS: u64 = (abi::FUSE_POSIX_LOCKS | abi::FUSE_FLOCK_LOCKS) as u64;
 
-/// Those capabilities that this version does not know. With them, the kernel would send requests that mean something else, for
-/// example an open that also has to cut the file.
+/// Those capabilities that this version does not know. With them, the kernel would send requests
+/// that mean something else, for example an open that also has to cut the file.
 pub(crate) fn unknown(capabilities: u64) -> u64 {
     let known = WANTED
         .iter()
@@ -47,7 +50,8 @@ pub(crate) fn unknown(capabilities: u64) -> u64 {
     capabilities & !known
 }
 
-/// What checks permissions on a mount with these capabilities. A kernel that knows ACLs always checks.
+/// What checks permissions on a mount with these capabilities. A kernel that knows ACLs always
+/// checks.
 pub(crate) fn checker(capabilities: u64) -> Checker {
     match capabilities & u64::from(abi::FUSE_POSIX_ACL) {
         0 => Checker::Mount,

@@ -50,7 +50,8 @@ impl Adapter {
         let user = self.tenant(header);
         let work = move |core: Arc<Core>| async move {
             let bytes = usize::try_from(size).unwrap_or(usize::MAX);
-            // If this fails, the time limit of the operation has passed, and the read returns the error.
+            // If this fails, the time limit of the operation has passed, and the read returns the
+            // error.
             let memory = core.files.reserve_read(user, bytes).await;
             let read = if fills_pages {
                 let read = core.read_pages(file, offset, size, flags, header.thread);

@@ -1,8 +1,9 @@
 //! Errors of lookups that a program gets with its next request (protocol F6).
 //!
-//! The lookup of a name that the kernel has is answered with the last known inode, which is valid for no time. So the kernel asks for its
-//! attributes before the program can use it, and this request gets the error at once. Without that, the program would wait for the servers
-//! a second time, and could reach an inode that has lost this name.
+//! The lookup of a name that the kernel has is answered with the last known inode, which is valid
+//! for no time. So the kernel asks for its attributes before the program can use it, and this
+//! request gets the error at once. Without that, the program would wait for the servers a second
+//! time, and could reach an inode that has lost this name.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -13,7 +14,8 @@ use common::{
 use fuse_session::Header;
 use types::{id::InodeId, status::Status};
 
-/// How long an error is kept. Some system calls need nothing but the lookup, for example open(2) with O_PATH.
+/// How long an error is kept. Some system calls need nothing but the lookup, for example open(2)
+/// with O_PATH.
 const KEPT: Duration = Duration::from_secs(5);
 
 /// A thread, its user, and the inode that it has looked up.
@@ -39,11 +41,13 @@ impl DeferredErrors {
         errors.insert((header.thread, header.uid, inode), (now + KEPT, status));
     }
 
-    /// The error for a request about an inode, if the thread has reached it by a lookup that has failed.
+    /// The error for a request about an inode, if the thread has reached it by a lookup that has
+    /// failed.
     pub(super) fn take(&self, header: Header, inode: InodeId) -> Option<Status> {
         let (mut errors, key) = (self.errors.lock(), (header.thread, header.uid, inode));
         let (until, status) = match header.thread {
-            // All threads that this process does not see have this number, and several of them may have failed.
+            // All threads that this process does not see have this number, and several of them may
+            // have failed.
             0 => errors.get(&key)?.clone(),
             _ => errors.remove(&key)?,
         };

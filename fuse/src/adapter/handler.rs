@@ -304,7 +304,8 @@ impl Adapter {
             None => {}
         }
         let (core, origin) = (self.core.clone(), files.origin(header.number));
-        // Without a permit or a time limit: the program that holds the lock may need a permit to release it.
+        // Without a permit or a time limit: the program that holds the lock may need a permit to
+        // release it.
         let work = async move {
             let is_interrupted = || reply.is_interrupted();
             let done = match attr::lock(range) {

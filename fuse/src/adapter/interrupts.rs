@@ -1,13 +1,14 @@
 //! Requests of programs that are being killed.
 //!
-//! A program cannot end before its request is answered. If the servers do not answer, that takes up to the time limit of the
-//! operation. So the mount answers earlier once the program is being killed, and the operation goes on by itself.
+//! A program cannot end before its request is answered. If the servers do not answer, that takes up
+//! to the time limit of the operation. So the mount answers earlier once the program is being
+//! killed, and the operation goes on by itself.
 //!
-//! This applies only to requests that change nothing. **Otherwise data could be lost**: a later program could write to the
-//! file, and the write of the killed program would come after that.
+//! This applies only to requests that change nothing. **Otherwise data could be lost**: a later
+//! program could write to the file, and the write of the killed program would come after that.
 //!
-//! Other signals do not end a request, except when it waits for a lock: few programs expect that open(2) or stat(2) fail with
-//! EINTR, and many get signals all the time, for example from timers.
+//! Other signals do not end a request, except when it waits for a lock: few programs expect that
+//! open(2) or stat(2) fail with EINTR, and many get signals all the time, for example from timers.
 
 use std::time::Duration;
 
@@ -16,11 +17,12 @@ use fuse_session::Interrupted;
 
 use crate::kernel::threads;
 
-/// How long an operation may still take after its program was killed. Almost all operations end within this time.
+/// How long an operation may still take after its program was killed. Almost all operations end
+/// within this time.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The signals that end a process with a core dump by default, as a mask: QUIT, ILL, TRAP, ABRT, BUS, FPE, SEGV, XCPU, XFSZ
-/// and SYS.
+/// The signals that end a process with a core dump by default, as a mask: QUIT, ILL, TRAP, ABRT,
+/// BUS, FPE, SEGV, XCPU, XFSZ and SYS.
 const WITH_CORE: u64 = mask(&[
     libc::SIGQUIT,
     libc::SIGILL,
@@ -52,7 +54,8 @@ pub(super) async fn end_if_killed(env: Env, interrupted: Interrupted) {
         }
         let thread = interrupted.thread;
         let status = env.blocking(move || threads::status(thread)).await;
-        // The status of a thread in another PID namespace cannot be read. Its request ends at the time limit.
+        // The status of a thread in another PID namespace cannot be read. Its request ends at the
+        // time limit.
         if is_killed(&status) {
             tracing::debug!(
                 thread = interrupted.thread,
@@ -63,8 +66,8 @@ pub(super) async fn end_if_killed(env: Env, interrupted: Interrupted) {
     }
 }
 
-/// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns the signals that end a
-/// process without a core dump into SIGKILL for each thread.
+/// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns
+/// the signals that end a process without a core dump into SIGKILL for each thread.
 fn is_killed(status: &str) -> bool {
     let mask_of = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));

@@ -10,10 +10,11 @@ use types::{
 
 use crate::{attr, core::Core, errno, kernel::length::Caller};
 
-/// The unit of the space that statfs(2) returns. It is larger if a 32-bit program could not count that many.
+/// The unit of the space that statfs(2) returns. It is larger if a 32-bit program could not count
+/// that many.
 const FRAGMENT: u32 = 4096;
-/// Inodes that can still be created, for statfs(2): ids never run out. Together with those that exist, 32-bit programs can
-/// usually count them.
+/// Inodes that can still be created, for statfs(2): ids never run out. Together with those that
+/// exist, 32-bit programs can usually count them.
 const INODES_FREE: u64 = 1 << 31;
 
 /// A program that asks with size 0 wants to know the size of the value.

@@ -1,7 +1,8 @@
 //! The permissions that the mount checks itself (protocol F5).
 //!
-//! The metadata server checks each request. But the mount answers some by itself, and some system calls send none. With `Checker::Mount`,
-//! the kernel checks nothing, so this module has to cover those.
+//! The metadata server checks each request. But the mount answers some by itself, and some system
+//! calls send none. With `Checker::Mount`, the kernel checks nothing, so this module has to cover
+//! those.
 
 use client::Reply;
 use types::{
@@ -24,7 +25,8 @@ fn denied(inode: &Inode) -> Status {
     Status::new(StatusCode::AccessDenied, message)
 }
 
-/// Checks whether the flags of a file allow an open with these flags of open(2). Only the mount knows whether the program will append.
+/// Checks whether the flags of a file allow an open with these flags of open(2). Only the mount
+/// knows whether the program will append.
 pub(super) fn check_flags(inode: &Inode, flags: i32) -> Result<(), Status> {
     if !flags::access(flags).writes() || inode.flags.allow_write(flags & libc::O_APPEND != 0) {
         return Ok(());
@@ -34,7 +36,8 @@ pub(super) fn check_flags(inode: &Inode, flags: i32) -> Result<(), Status> {
 }
 
 impl Core {
-    /// Whether the kernel has checked the right of this user to search a directory, as the servers would. It does not know that root is replaced.
+    /// Whether the kernel has checked the right of this user to search a directory, as the servers
+    /// would. It does not know that root is replaced.
     pub(crate) fn has_kernel_checked(&self, user: u32, directory: InodeId) -> bool {
         if self.checker == Checker::Mount || user != 0 {
             return self.checker == Checker::Kernel;
@@ -76,8 +79,8 @@ impl Core {
         }
     }
 
-    /// Checks whether a user may get the result of a lookup. The kernel opens fifos and connects to sockets without a request, so only
-    /// users that may use them get that far.
+    /// Checks whether a user may get the result of a lookup. The kernel opens fifos and connects to
+    /// sockets without a request, so only users that may use them get that far.
     pub(super) fn check_found(&self, identity: &Identity, inode: &Inode) -> Result<(), Status> {
         let wanted = match inode.kind() {
             FileKind::Special(SpecialKind::Fifo) => READ | WRITE,
@@ -87,7 +90,8 @@ impl Core {
         self.check_owner_or(identity, inode, wanted)
     }
 
-    /// Checks whether a user may give a file another name, as Linux does with its setting `protected_hardlinks`.
+    /// Checks whether a user may give a file another name, as Linux does with its setting
+    /// `protected_hardlinks`.
     pub(super) async fn check_link(
         &self,
         identity: &Identity,

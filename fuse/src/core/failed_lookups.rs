@@ -1,7 +1,8 @@
 //! What the kernel is told if a lookup fails although the name is not gone (protocol F6).
 //!
-//! The kernel looks up the names that it has again and again. Older kernels take each error except ENOMEM as the end of the name, for
-//! all programs: getcwd(3) fails below it, and what is mounted there is detached.
+//! The kernel looks up the names that it has again and again. Older kernels take each error except
+//! ENOMEM as the end of the name, for all programs: getcwd(3) fails below it, and what is mounted
+//! there is detached.
 
 use client::Since;
 use types::{
@@ -53,7 +54,8 @@ impl Core {
         }: Name<'_>,
         status: &Status,
     ) -> FailedLookup {
-        // If only the mount checks permissions, a program could keep the inode with O_PATH, and use it after the deferred error.
+        // If only the mount checks permissions, a program could keep the inode with O_PATH, and use
+        // it after the deferred error.
         let can_defer = self.checker == Checker::Kernel;
         if is_gone(status)
             || matches!(name, b"." | b"..")
@@ -64,7 +66,8 @@ impl Core {
         match self.kernel_has(Name::new(parent, name), status).await {
             Has::No => FailedLookup::Error,
             Has::With(found) => match found.0.kind() {
-                // The kernel would follow a link without another request. Nothing depends on its name.
+                // The kernel would follow a link without another request. Nothing depends on its
+                // name.
                 FileKind::Symlink => FailedLookup::Error,
                 _ if can_defer => FailedLookup::Deferred(found),
                 _ => FailedLookup::NoMemory,

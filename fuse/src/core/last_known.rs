@@ -1,6 +1,7 @@
 //! What a mount answers about itself while no server does.
 //!
-//! Otherwise `df`, and every other program that looks at all mounts of a machine, would hang until the servers are back.
+//! Otherwise `df`, and every other program that looks at all mounts of a machine, would hang until
+//! the servers are back.
 
 use std::{pin::pin, time::Duration};
 

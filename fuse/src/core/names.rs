@@ -25,7 +25,8 @@ use crate::{flags, kernel::length::KernelLength, options::Checker};
 const CLOSE_PAUSES_MS: [u64; 4] = [10, 50, 200, 700];
 
 impl Core {
-    /// Runs an operation that adds a name to a directory. Also returns since when the new inode is known.
+    /// Runs an operation that adds a name to a directory. Also returns since when the new inode is
+    /// known.
     async fn add_name(
         &self,
         identity: &Identity,
@@ -38,7 +39,8 @@ impl Core {
         Ok((made.value, made.since))
     }
 
-    /// Creates and opens a file with the flags of open(2). Also returns `FOPEN_*` flags, and since when the file is known.
+    /// Creates and opens a file with the flags of open(2). Also returns `FOPEN_*` flags, and since
+    /// when the file is known.
     pub(crate) async fn create(
         &self,
         identity: &Identity,
@@ -136,7 +138,8 @@ impl Core {
         if let Some(found) = self.find_virtual(parent, name).await {
             return found.map(|inode| (inode, self.files.leases().asks()));
         }
-        // The kernel looks these names up only in inodes that it has forgotten, for an NFS client or open_by_handle_at(2).
+        // The kernel looks these names up only in inodes that it has forgotten, for an NFS client
+        // or open_by_handle_at(2).
         let found = match name {
             b"." => self.files.stat(identity, parent).await,
             b".." => match self.files.stat(identity, parent).await?.value.data {

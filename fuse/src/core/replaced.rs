@@ -1,7 +1,8 @@
 //! Files that are replaced between their lookup and their use (protocol DU8).
 //!
-//! The use fails with ESTALE then, and the kernel repeats the system call from the lookup on, but only once. If the name is replaced all the
-//! time, the program would get the error. So the files that the same thread looks up next count as open for a moment, which keeps them.
+//! The use fails with ESTALE then, and the kernel repeats the system call from the lookup on, but
+//! only once. If the name is replaced all the time, the program would get the error. So the files
+//! that the same thread looks up next count as open for a moment, which keeps them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,14 +19,15 @@ use types::{
 use super::Core;
 use crate::errno;
 
-/// How long the kernel may take from a failure to the lookup, and from the lookup to the use of the file.
+/// How long the kernel may take from a failure to the lookup, and from the lookup to the use of the
+/// file.
 const REPEAT_LIMIT: Duration = Duration::from_secs(2);
-/// How many files are kept after a failure. The kernel looks a name up twice if it leads to another inode than before, and a call can have
-/// two paths.
+/// How many files are kept after a failure. The kernel looks a name up twice if it leads to another
+/// inode than before, and a call can have two paths.
 const FILES_KEPT: u32 = 4;
 
-/// The threads whose system calls the kernel repeats: until when, and how many files are still kept for each. All threads in PID namespaces
-/// that this process does not see have the number 0.
+/// The threads whose system calls the kernel repeats: until when, and how many files are still kept
+/// for each. All threads in PID namespaces that this process does not see have the number 0.
 #[derive(Debug, Default)]
 pub(crate) struct Repeating(Mutex<BTreeMap<u32, (Instant, u32)>>);
 

@@ -1,4 +1,5 @@
-//! Reads for the page cache, which must not end before the length that the kernel has (protocol L5, `KernelLength`).
+//! Reads for the page cache, which must not end before the length that the kernel has (protocol L5,
+//! `KernelLength`).
 
 use std::time::Duration;
 
@@ -21,16 +22,18 @@ use crate::{
     },
 };
 
-/// How often a read is tried, and the pause before the third and later attempts. A truncate may wait for the page that is being read.
+/// How often a read is tried, and the pause before the third and later attempts. A truncate may
+/// wait for the page that is being read.
 const ATTEMPTS_MAX: u32 = 200;
 const PAUSE: Duration = Duration::from_millis(5);
 
 impl Core {
-    /// Like `read`, for the pages of a program's thread. The kernel may take a shorter length from the result.
+    /// Like `read`, for the pages of a program's thread. The kernel may take a shorter length from
+    /// the result.
     ///
     /// # Errors
-    /// An errno. It is EINTR if the kernel could show zeros after the reply. Most programs repeat their system call then, which begins by
-    /// asking for the length.
+    /// An errno. It is EINTR if the kernel could show zeros after the reply. Most programs repeat
+    /// their system call then, which begins by asking for the length.
     pub(crate) async fn read_pages(
         &self,
         file: Descriptor,
@@ -40,7 +43,8 @@ impl Core {
         thread: u32,
     ) -> Result<(Option<RegisteredBuf>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
-        // Such a write can wait for the chains as long as any operation. No other one begins while this read has the pages.
+        // Such a write can wait for the chains as long as any operation. No other one begins while
+        // this read has the pages.
         while self.cache.has_pending_write(file.inode, &range) {
             if self.env().now() >= received + OPERATION_LIMIT {
                 let message = "a write of the same bytes still waits for its chains";
@@ -62,7 +66,8 @@ impl Core {
                 blocked_writes: Vec::new(),
             };
             if let Some((suspects, last)) = self.cache.suspected_writers(file.inode, &read) {
-                // The failure of the previous read may have woken it. Then it blocks again when it has run.
+                // The failure of the previous read may have woken it. Then it blocks again when it
+                // has run.
                 if let Some(writer) = last.filter(|it| *it != thread)
                     && !std::mem::replace(&mut has_writer_run, true)
                 {

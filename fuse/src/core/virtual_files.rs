@@ -1,6 +1,7 @@
-//! The directory `3fs-virt`, through which programs find the interface for rings. Programs that were written for 3FS expect it at the top
-//! of the mount. A container may see only a tree or a data set, so their tops have one too (protocol KU12). It exists only on this machine,
-//! and listings do not show it.
+//! The directory `3fs-virt`, through which programs find the interface for rings. Programs that
+//! were written for 3FS expect it at the top of the mount. A container may see only a tree or a
+//! data set, so their tops have one too (protocol KU12). It exists only on this machine, and
+//! listings do not show it.
 //!
 //! ```text
 //! 3fs-virt/socket      a link to the socket of `ring_server`
@@ -27,7 +28,8 @@ const LINKS_NAME: &[u8] = b"iovs";
 
 /// The numbers of these files begin here. Inode ids have 53 bits.
 const FIRST: u64 = 1 << 63;
-/// The kernel gives a directory one parent. So the number of each virtual directory is one of these plus the id of its top.
+/// The kernel gives a directory one parent. So the number of each virtual directory is one of these
+/// plus the id of its top.
 const DIRECTORY: u64 = FIRST;
 const LINKS: u64 = FIRST + TOPS;
 const TOPS: u64 = 1 << 56;
@@ -213,8 +215,9 @@ impl Core {
         })
     }
 
-    /// A program that does not use the mount can make a real file with the name of the virtual directory. The file
-    /// cannot be reached here, so the listing of the top must not lead the kernel to it.
+    /// A program that does not use the mount can make a real file with the name of the virtual
+    /// directory. The file cannot be reached here, so the listing of the top must not lead the
+    /// kernel to it.
     pub(super) async fn hide_namesake(&self, directory: InodeId, listing: &mut Listing) {
         if let Some(entry) = listing.entries.iter_mut().find(|entry| entry.name == NAME)
             && self.rings_of(directory, NAME).await.is_some()

@@ -9,18 +9,20 @@ use types::status::Status;
 use super::Core;
 use crate::core::Descriptor;
 
-/// With more changed parts in one request, the bytes between them are sent too. They are read again immediately before,
-/// so that they are as new as those of other clients. **What another client writes there at the same moment can be lost.**
+/// With more changed parts in one request, the bytes between them are sent too. They are read again
+/// immediately before, so that they are as new as those of other clients. **What another client
+/// writes there at the same moment can be lost.**
 const PARTS_MAX: usize = 256;
 /// The parts that are written at the same time if they do not fit into the buffer.
 const PARALLEL: usize = 16;
 
 impl Core {
-    /// Writes the changed parts of pages that start at `offset`. Returns when the file layer has taken them.
+    /// Writes the changed parts of pages that start at `offset`. Returns when the file layer has
+    /// taken them.
     ///
     /// # Errors
-    /// When some of the data is lost. The kernel tells the program with the next msync(2), fsync(2) or close(2), and so
-    /// does the file layer.
+    /// When some of the data is lost. The kernel tells the program with the next msync(2), fsync(2)
+    /// or close(2), and so does the file layer.
     pub(crate) async fn write_back(
         &self,
         Descriptor { handle, inode }: Descriptor,
@@ -62,8 +64,8 @@ impl Core {
         written
     }
 
-    /// Writes everything from the first changed byte to the last, with the present content between the parts. Does not
-    /// use the buffer, from which the old content would be sent later.
+    /// Writes everything from the first changed byte to the last, with the present content between
+    /// the parts. Does not use the buffer, from which the old content would be sent later.
     async fn fill_gaps(
         &self,
         Descriptor { handle, inode }: Descriptor,

@@ -1,4 +1,5 @@
-//! Keeps track of what the kernel caches of files, and makes it drop cached data that other clients have changed.
+//! Keeps track of what the kernel caches of files, and makes it drop cached data that other clients
+//! have changed.
 
 mod lengths;
 mod writes;
@@ -37,10 +38,12 @@ use super::{
 };
 use crate::{flags, kernel_release, kernel_release::Release, top::Top};
 
-/// Threads that wait for the kernel on behalf of one user: a small part of those that the runtime has for such work.
+/// Threads that wait for the kernel on behalf of one user: a small part of those that the runtime
+/// has for such work.
 const WAITING_MAX: usize = 32;
 
-/// How often the kernel is told of a change of an inode that it does not seem to know, and the pause after each time.
+/// How often the kernel is told of a change of an inode that it does not seem to know, and the
+/// pause after each time.
 const DROPS_MAX: usize = 20;
 const DROP_PAUSE: Duration = Duration::from_millis(5);
 
@@ -110,7 +113,8 @@ struct OpenHandles {
 #[derive(Debug, Default)]
 struct OpenFile {
     handles: usize,
-    /// How many of them are open for writing, and how many of those write through the kernel's cache.
+    /// How many of them are open for writing, and how many of those write through the kernel's
+    /// cache.
     writers: usize,
     cached_writers: usize,
     record: Option<LengthRecord>,
@@ -172,8 +176,9 @@ struct OpenState {
     maps: Option<InodeId>,
     /// Reads and writes bypass the kernel's cache.
     is_direct: bool,
-    /// Set when the kernel drops the pages of the file before open(2) returns: the content with which the file was
-    /// opened. Taken at the first read, because a read proves that open(2) has returned.
+    /// Set when the kernel drops the pages of the file before open(2) returns: the content with
+    /// which the file was opened. Taken at the first read, because a read proves that open(2) has
+    /// returned.
     drops_pages: Option<ContentStamp>,
 }
 
@@ -226,7 +231,8 @@ impl fmt::Debug for KernelCache {
 }
 
 impl PageCache for KernelCache {
-    /// The kernel waits for its own requests meanwhile: for the write-back, and for reads of pages of the file.
+    /// The kernel waits for its own requests meanwhile: for the write-back, and for reads of pages
+    /// of the file.
     fn invalidate(&self, user: u32, inode: InodeId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.known.invalidate(inode);
@@ -298,10 +304,12 @@ impl KernelCache {
 
     /// Prepares the answer to an open of a file with these attributes.
     ///
-    /// After the open, the kernel must not use what it knew of the file before other clients changed it: a program
-    /// would read old data, or write at the old end. With leases, the kernel was told before the change. Otherwise each open ensures this by itself, because another open that runs
-    /// at the same time may not have finished it: the kernel is made to drop the attributes before the answer, and
-    /// drops the pages after the answer and before open(2) returns.
+    /// After the open, the kernel must not use what it knew of the file before other clients
+    /// changed it: a program would read old data, or write at the old end. With leases, the kernel
+    /// was told before the change. Otherwise each open ensures this by itself, because another open
+    /// that runs at the same time may not have finished it: the kernel is made to drop the
+    /// attributes before the answer, and drops the pages after the answer and before open(2)
+    /// returns.
     ///
     /// Returns `FOPEN_*` flags.
     pub(crate) async fn opened(&self, handle: HandleId, inode: &Inode, flags: i32) -> u32 {
@@ -424,7 +432,8 @@ impl KernelCache {
         }
     }
 
-    /// Notes that the kernel fills pages of a file with `content`, and with zeros up to `length` bytes.
+    /// Notes that the kernel fills pages of a file with `content`, and with zeros up to `length`
+    /// bytes.
     pub(crate) fn fills_pages(
         self: &Arc<Self>,
         inode: InodeId,
@@ -445,8 +454,8 @@ impl KernelCache {
         }
     }
 
-    /// Makes the kernel drop the attributes that other clients are about to change. Its pages stay: before it reads from them, it asks
-    /// for the attributes again.
+    /// Makes the kernel drop the attributes that other clients are about to change. Its pages stay:
+    /// before it reads from them, it asks for the attributes again.
     async fn drop_changed(&self, changed: &[Fact]) {
         let Some(listener) = self.listener.get() else {
             return;
@@ -462,7 +471,8 @@ impl KernelCache {
                 notifications.push(self.begin_notification(*inode).await);
             }
             let (listener, notified) = (listener.clone(), inodes.clone());
-            // In one of the threads for such work, because the kernel may write back pages of an inode that it forgets.
+            // In one of the threads for such work, because the kernel may write back pages of an
+            // inode that it forgets.
             let dropped = self.env.blocking(move || {
                 let mut unknown = Vec::new();
                 for inode in notified {
@@ -475,8 +485,9 @@ impl KernelCache {
             let dropped = dropped.await;
             drop(notifications);
             match dropped {
-                // The kernel does not know an inode yet if it has not processed the first answer about it, which can have old
-                // attributes. It does not know others either that it has forgotten.
+                // The kernel does not know an inode yet if it has not processed the first answer
+                // about it, which can have old attributes. It does not know others either that it
+                // has forgotten.
                 Ok(unknown) => inodes = unknown,
                 Err(error) => {
                     tracing::debug!(%error, "the kernel was not notified of changes");
@@ -499,7 +510,8 @@ impl KernelCache {
         self.notify(inode, Stale::Pages, Some(permit)).await;
     }
 
-    /// Makes the kernel drop the attributes of a file, unless all that it was sent are of this content.
+    /// Makes the kernel drop the attributes of a file, unless all that it was sent are of this
+    /// content.
     async fn drop_old_attributes(&self, inode: InodeId, now: ContentStamp) {
         if let Some(answers) = self.inodes.outdated_answers(inode, now)
             && self.notify(inode, Stale::Attributes, None).await
@@ -508,8 +520,8 @@ impl KernelCache {
         }
     }
 
-    /// Returns whether the kernel has dropped it. `permit` counts until the thread that waits for the kernel ends, even
-    /// if the caller does not wait that long.
+    /// Returns whether the kernel has dropped it. `permit` counts until the thread that waits for
+    /// the kernel ends, even if the caller does not wait that long.
     async fn notify(&self, inode: InodeId, what: Stale, permit: Option<Permit>) -> bool {
         let Some(listener) = self.listener.get().cloned() else {
             return false;
@@ -517,7 +529,8 @@ impl KernelCache {
         let mut notification = self.begin_notification(inode).await;
         let (begin, begun) = oneshot::channel::<()>();
         let dropped = self.env.blocking(move || {
-            // The kernel takes note at once. But then it may wait for a read, which must not wait for this notification.
+            // The kernel takes note at once. But then it may wait for a read, which must not wait
+            // for this notification.
             let _begin = (what == Stale::Attributes).then_some(begin);
             let dropped = listener.drop_stale(inode, what);
             drop(permit);

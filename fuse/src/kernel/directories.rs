@@ -1,9 +1,9 @@
-//! What is known of a directory that the kernel remembers. A program that has it open or as its current directory when
-//! it is removed still finds an empty directory.
+//! What is known of a directory that the kernel remembers. A program that has it open or as its
+//! current directory when it is removed still finds an empty directory.
 //!
-//! The kernel may also reach a removed directory by a name that it still caches, although another client has put a new
-//! directory in its place. An empty listing would be wrong then, and would make `rsync --delete` remove files. The
-//! kernel has to get an error and look the path up again.
+//! The kernel may also reach a removed directory by a name that it still caches, although another
+//! client has put a new directory in its place. An empty listing would be wrong then, and would
+//! make `rsync --delete` remove files. The kernel has to get an error and look the path up again.
 
 use std::time::Duration;
 
@@ -42,9 +42,9 @@ impl KnownDirectory {
         self.seen = self.seen.max(asked);
     }
 
-    /// Whether a program that used a path to the directory at `at` reached this one, although a new one may have the
-    /// same name. This is certain if the directory still existed after `at`, or if the kernel had no valid name for it
-    /// then.
+    /// Whether a program that used a path to the directory at `at` reached this one, although a new
+    /// one may have the same name. This is certain if the directory still existed after `at`, or if
+    /// the kernel had no valid name for it then.
     pub(crate) fn was_reached(self, at: Instant) -> bool {
         self.seen > at || at.saturating_duration_since(self.named) > ON_THE_WAY
     }

@@ -1,8 +1,8 @@
 //! Which inodes the kernel remembers, and how old its attributes and pages may be.
 //!
-//! The kernel counts every answer that names an inode as one lookup, and reports later how many lookups it forgets.
-//! When none is left it caches nothing of the inode, and the entry is removed here.
-//! Until then, the inode is pinned in the cache of the file layer, which has its attributes.
+//! The kernel counts every answer that names an inode as one lookup, and reports later how many
+//! lookups it forgets. When none is left it caches nothing of the inode, and the entry is removed
+//! here. Until then, the inode is pinned in the cache of the file layer, which has its attributes.
 
 use std::{
     collections::HashMap,
@@ -37,8 +37,8 @@ pub(crate) struct InodeTable {
     top: InodeId,
     inodes: Mutex<HashMap<InodeId, Remembered>>,
     cache: Arc<Cache>,
-    /// The kernel also remembers inodes of which the previous process has told it. They are not in the table until the kernel
-    /// asks about them.
+    /// The kernel also remembers inodes of which the previous process has told it. They are not in
+    /// the table until the kernel asks about them.
     is_resumed: AtomicBool,
 }
 
@@ -69,7 +69,8 @@ enum Sent {
     #[default]
     Nothing,
     Of(ContentStamp),
-    /// Several versions. Which one the kernel uses depends on the order in which the answers reached it.
+    /// Several versions. Which one the kernel uses depends on the order in which the answers
+    /// reached it.
     Several,
 }
 
@@ -181,8 +182,8 @@ impl InodeTable {
         }
     }
 
-    /// The last known attributes of the inode that the kernel has last found under a name. This searches the whole table, because only
-    /// lookups that have failed need it.
+    /// The last known attributes of the inode that the kernel has last found under a name. This
+    /// searches the whole table, because only lookups that have failed need it.
     pub(crate) fn last_named(&self, parent: InodeId, name: &[u8]) -> Option<Box<(Inode, Since)>> {
         let table = self.inodes.lock();
         let named = table.iter().filter(|(_, remembered)| {
@@ -206,7 +207,8 @@ impl InodeTable {
         self.is_resumed.load(Ordering::Relaxed) || self.inodes.lock().contains_key(&inode)
     }
 
-    /// Whether the kernel was sent an inode a moment ago, so that it may not have processed the answer yet.
+    /// Whether the kernel was sent an inode a moment ago, so that it may not have processed the
+    /// answer yet.
     pub(crate) fn is_new(&self, inode: InodeId) -> bool {
         let found = self.inodes.lock().get(&inode).and_then(|inode| inode.found);
         found.is_some_and(|found| {
@@ -256,7 +258,8 @@ impl InodeTable {
         directory.is_some_and(|directory| directory.was_reached(at))
     }
 
-    /// Notes that the kernel gets attributes of an inode that it may know from the previous process, or without a lookup.
+    /// Notes that the kernel gets attributes of an inode that it may know from the previous
+    /// process, or without a lookup.
     pub(crate) fn learn(&self, inode: &Inode, since: Since) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
             remembered.sent(inode);
@@ -269,7 +272,8 @@ impl InodeTable {
         }
     }
 
-    /// Notes that the kernel gets attributes that are noted already, or that are not current any more.
+    /// Notes that the kernel gets attributes that are noted already, or that are not current any
+    /// more.
     pub(crate) fn sent(&self, inode: &Inode) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
             remembered.sent(inode);
@@ -304,20 +308,22 @@ impl InodeTable {
         true
     }
 
-    /// Returns a number if the kernel may have attributes of a file that do not belong to this content. Then the caller
-    /// makes the kernel drop them, and passes the number to `dropped_attributes`.
+    /// Returns a number if the kernel may have attributes of a file that do not belong to this
+    /// content. Then the caller makes the kernel drop them, and passes the number to
+    /// `dropped_attributes`.
     pub(crate) fn outdated_answers(&self, inode: InodeId, now: ContentStamp) -> Option<u64> {
         let table = self.inodes.lock();
         let remembered = table.get(&inode)?;
         match remembered.sent {
             Sent::Of(content) if content == now => None,
-            // Even with `Nothing`, the answer to an earlier request may be on its way. The kernel ignores it after a
-            // notification.
+            // Even with `Nothing`, the answer to an earlier request may be on its way. The kernel
+            // ignores it after a notification.
             Sent::Nothing | Sent::Of(_) | Sent::Several => Some(remembered.answers),
         }
     }
 
-    /// The kernel has dropped the attributes of an inode. It may have kept attributes that it got at the same time.
+    /// The kernel has dropped the attributes of an inode. It may have kept attributes that it got
+    /// at the same time.
     pub(crate) fn dropped_attributes(&self, inode: InodeId, answers: u64) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
             remembered.sent = if remembered.answers == answers {
@@ -341,14 +347,16 @@ impl InodeTable {
         }
     }
 
-    /// A program writes a file without the kernel's cache. So its pages can become older than the content at any time.
+    /// A program writes a file without the kernel's cache. So its pages can become older than the
+    /// content at any time.
     pub(crate) fn bypassed(&self, inode: InodeId) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
             remembered.is_bypassed = true;
         }
     }
 
-    /// Only programs of this mount have changed a file since it had the first content, and it has the second one now.
+    /// Only programs of this mount have changed a file since it had the first content, and it has
+    /// the second one now.
     pub(crate) fn written_here(&self, inode: InodeId, before: ContentStamp, now: ContentStamp) {
         if let Some(remembered) = self.inodes.lock().get_mut(&inode)
             && remembered.pages == Some(before)
@@ -358,7 +366,8 @@ impl InodeTable {
         }
     }
 
-    /// Whether the kernel is told of changes by other clients, so that it needs no notification when a file is opened.
+    /// Whether the kernel is told of changes by other clients, so that it needs no notification
+    /// when a file is opened.
     pub(crate) fn are_leased(&self) -> bool {
         self.cache.leases().are_granted()
     }

@@ -1,8 +1,11 @@
-//! Which length of a file the kernel may have, and whether it may be told that a read ends earlier (protocol L5).
+//! Which length of a file the kernel may have, and whether it may be told that a read ends earlier
+//! (protocol L5).
 //!
-//! The kernel fills the pages behind a short reply with zeros, and takes the new length from that reply. But it ignores this length if
-//! anything has *disturbed* the read since the kernel made the request: a notification, other attributes, another short read, a write or a truncate
-//! (`fuse_read_update_size` in Linux). **Programs would then get the zeros as data.** So such a read is not answered.
+//! The kernel fills the pages behind a short reply with zeros, and takes the new length from that
+//! reply. But it ignores this length if anything has *disturbed* the read since the kernel made the
+//! request: a notification, other attributes, another short read, a write or a truncate
+//! (`fuse_read_update_size` in Linux). **Programs would then get the zeros as data.** So such a
+//! read is not answered.
 //!
 //! | the read ends | pages | disturbed | verdict |
 //! | --- | --- | --- | --- |
@@ -13,14 +16,16 @@
 //! | before it | | a write across that length has begun | fail |
 //! | all other cases | | | fail |
 //!
-//! The kernel ignores errors of read-ahead, and asks again for the one page that a program needs. Only if that fails too does the program
-//! get an error.
+//! The kernel ignores errors of read-ahead, and asks again for the one page that a program needs.
+//! Only if that fails too does the program get an error.
 //!
-//! The zeros also become data when the file grows: the kernel raises the length first and drops the pages afterwards, while other threads
-//! read them. So an answer with a greater length waits until the mount has done both in the other order (`Growth`).
+//! The zeros also become data when the file grows: the kernel raises the length first and drops the
+//! pages afterwards, while other threads read them. So an answer with a greater length waits until
+//! the mount has done both in the other order (`Growth`).
 //!
-//! While a file is open, a greater length always takes this way. The kernel may ignore the answer, and then reads would end early. It also
-//! clears the rest of the page in which a new length ends, which may hold a write that is on its way. For a shorter length, see `Cleared`.
+//! While a file is open, a greater length always takes this way. The kernel may ignore the answer,
+//! and then reads would end early. It also clears the rest of the page in which a new length ends,
+//! which may hold a write that is on its way. For a shorter length, see `Cleared`.
 //!
 //! This module is pure: it has no clock, lock or I/O.
 
@@ -38,9 +43,11 @@ pub(crate) use self::{
     reads::{BlockedWrite, ShortRead, Verdict},
 };
 
-/// The time that the kernel usually takes to deliver a request that a program waits for, or to process an answer. It does not say when it has.
+/// The time that the kernel usually takes to deliver a request that a program waits for, or to
+/// process an answer. It does not say when it has.
 pub(crate) const SETTLING: Duration = Duration::from_millis(20);
-/// For how long notifications are held back for a read that waits: until it has failed, and was repeated.
+/// For how long notifications are held back for a read that waits: until it has failed, and was
+/// repeated.
 const CALM: Duration = Duration::from_millis(60);
 /// How often a notification looks whether a thread has processed a read.
 const PROCESSING_PAUSE: Duration = Duration::from_millis(1);
@@ -92,7 +99,8 @@ pub(crate) struct Summary {
 /// is safe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KernelLength {
-    /// The kernel has no greater length once it has processed all answers, unless it was slower than `SETTLING`.
+    /// The kernel has no greater length once it has processed all answers, unless it was slower
+    /// than `SETTLING`.
     longest: u64,
     bound: Bound,
     /// When `longest` last rose.
@@ -101,7 +109,8 @@ pub(crate) struct KernelLength {
     shortest: Option<u64>,
     sent: Option<Sent>,
     disturbed: Option<Instant>,
-    /// How many short reads were answered, and how many of them before the kernel last dropped its pages.
+    /// How many short reads were answered, and how many of them before the kernel last dropped its
+    /// pages.
     zeros: u64,
     dropped: u64,
     /// The last thread that has waited for one of them.
@@ -152,7 +161,8 @@ impl Processing {
         });
     }
 
-    /// The length that a thread may still find. The one that has got the answer reads only after it has processed it.
+    /// The length that a thread may still find. The one that has got the answer reads only after it
+    /// has processed it.
     fn length_for(self, thread: u32, now: Instant) -> u64 {
         if self.thread != thread && is_recent(Some(self.sent), now) {
             self.longer
@@ -172,10 +182,12 @@ struct Shrinking {
     held: Option<Instant>,
     /// The last read that has failed, and when.
     failed: Option<(Range<u64>, Instant)>,
-    /// When a read last got `Verdict::Shorten`, and whether the kernel may not have processed it yet.
+    /// When a read last got `Verdict::Shorten`, and whether the kernel may not have processed it
+    /// yet.
     shortened: Option<Instant>,
     is_shortening: bool,
-    /// How many truncates of this host are under way, and when the last one was answered. The kernel ignores the answers that they cross.
+    /// How many truncates of this host are under way, and when the last one was answered. The
+    /// kernel ignores the answers that they cross.
     truncates: u32,
     truncate_ended: Option<Instant>,
     /// The kernel is being given the length of a `Growth`.
@@ -203,7 +215,8 @@ impl KernelLength {
         }
     }
 
-    /// Notes what the previous process knew. Its last answers may still be on their way, and it has answered short reads.
+    /// Notes what the previous process knew. Its last answers may still be on their way, and it has
+    /// answered short reads.
     pub(crate) fn resume(&mut self, summary: Summary, now: Instant) {
         (self.longest, self.disturbed) = (summary.longest, Some(now));
         self.bound.set(if summary.may_be_longer {
@@ -228,7 +241,8 @@ impl KernelLength {
         &mut self.shrinking.get_or_insert_default().cleared
     }
 
-    /// Notes that the kernel is sent attributes. It ignores them too if their request was disturbed.
+    /// Notes that the kernel is sent attributes. It ignores them too if their request was
+    /// disturbed.
     pub(crate) fn sent(&mut self, attributes: Attributes, caller: Caller, used: Use, now: Instant) {
         let is_crossed =
             |it: &Shrinking| it.truncates > 0 || Some(caller.received) < it.truncate_ended;
@@ -268,7 +282,8 @@ impl KernelLength {
         } else if !has_writer && let Some(shrinking) = &mut self.shrinking {
             shrinking.cleared.forget_parts();
         }
-        // Then the kernel has processed the last answer, and all disturbances, before it has made this request.
+        // Then the kernel has processed the last answer, and all disturbances, before it has made
+        // this request.
         let is_repeated = (self.sent)
             .is_some_and(|it| it.thread == caller.thread && self.disturbed < Some(it.at));
         if let Some(shrinking) = &mut self.shrinking {
@@ -284,7 +299,8 @@ impl KernelLength {
         self.follow(attributes, caller, is_taken, now);
     }
 
-    /// Makes `longest` follow the length in an answer. `is_taken` says that nothing has disturbed it so far.
+    /// Makes `longest` follow the length in an answer. `is_taken` says that nothing has disturbed
+    /// it so far.
     fn follow(&mut self, attributes: Attributes, caller: Caller, is_taken: bool, now: Instant) {
         let Attributes {
             length,
@@ -311,7 +327,8 @@ impl KernelLength {
         }
     }
 
-    /// Notes a write through the page cache, and returns whether the kernel may have replaced some of its bytes with zeros.
+    /// Notes a write through the page cache, and returns whether the kernel may have replaced some
+    /// of its bytes with zeros.
     pub(crate) fn check_write(&mut self, offset: u64, data: &[u8], caller: Caller) -> bool {
         self.writer = Some(caller.thread).filter(|thread| *thread != 0);
         (self.shrinking.as_mut()).is_some_and(|it| it.cleared.check(offset, data, caller))
@@ -333,7 +350,8 @@ impl KernelLength {
         }
     }
 
-    /// Notes that the kernel has at least this length, and that it ignores the answers that are on their way.
+    /// Notes that the kernel has at least this length, and that it ignores the answers that are on
+    /// their way.
     fn reach(&mut self, length: u64, now: Instant) {
         self.allow(length, now);
         (self.shortest, self.disturbed) = (self.shortest.max(Some(length)), Some(now));
@@ -345,13 +363,14 @@ impl KernelLength {
         self.growth.filter(|_| !is_truncating)
     }
 
-    /// Returns the thread that may still be reading a page with zeros that the kernel has dropped, and forgets it.
+    /// Returns the thread that may still be reading a page with zeros that the kernel has dropped,
+    /// and forgets it.
     pub(crate) fn take_reader(&mut self) -> Option<u32> {
         self.reader.take()
     }
 
-    /// Returns whether the kernel may get the length of a growth that has begun at this time. It would undo a truncate, and show the zeros of a
-    /// read that has found a shorter file since.
+    /// Returns whether the kernel may get the length of a growth that has begun at this time. It
+    /// would undo a truncate, and show the zeros of a read that has found a shorter file since.
     pub(crate) fn begin_to_grow(&mut self, begun: Instant) -> bool {
         let shrinking = self.shrinking.get_or_insert_default();
         shrinking.is_growing = shrinking.truncates == 0
@@ -379,8 +398,9 @@ impl KernelLength {
         self.reach(growth.length, now);
     }
 
-    /// Notes that a write or an allocation that ends here is about to be answered. No truncate of this host runs beside it. Unless it
-    /// `is_direct`, the kernel has put its bytes into the pages.
+    /// Notes that a write or an allocation that ends here is about to be answered. No truncate of
+    /// this host runs beside it. Unless it `is_direct`, the kernel has put its bytes into the
+    /// pages.
     pub(crate) fn written(&mut self, end: u64, is_direct: bool, now: Instant) {
         if is_direct {
             self.raise(end, now);
@@ -391,7 +411,8 @@ impl KernelLength {
         }
     }
 
-    /// Notes that the truncate of a thread is about to be answered. The kernel always takes this length.
+    /// Notes that the truncate of a thread is about to be answered. The kernel always takes this
+    /// length.
     pub(crate) fn truncated(&mut self, length: u64, thread: u32, now: Instant) {
         let longer = self.bound.length;
         self.longest = length;
@@ -423,7 +444,8 @@ impl KernelLength {
         }
     }
 
-    /// Returns the time until which a notification or the answer to a write has to be held back, or notes that it is sent now.
+    /// Returns the time until which a notification or the answer to a write has to be held back, or
+    /// notes that it is sent now.
     pub(crate) fn pass(&mut self, now: Instant) -> Option<Instant> {
         let held = self.shrinking.as_ref().and_then(|it| {
             let processed = it.is_shortening.then(|| now + PROCESSING_PAUSE);

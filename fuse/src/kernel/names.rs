@@ -6,10 +6,12 @@ use common::{env::Instant, sync::Mutex};
 use files::Cache;
 use types::{dentry::Name, id::InodeId, lease::Fact};
 
-/// How long the kernel may use the name of a directory without asking. A change of the name by another client waits for this time, because
-/// the kernel cannot be told: it would wait until no program changes the parent directory.
+/// How long the kernel may use the name of a directory without asking. A change of the name by
+/// another client waits for this time, because the kernel cannot be told: it would wait until no
+/// program changes the parent directory.
 const DIRECTORY_NAMED: Duration = Duration::from_millis(100);
-/// The kernel counts this time from when the thread that has asked processes the answer, which may have to wait for a processor.
+/// The kernel counts this time from when the thread that has asked processes the answer, which may
+/// have to wait for a processor.
 const ON_THE_WAY: Duration = Duration::from_millis(100);
 /// With more such names, those that the kernel does not use any more are forgotten.
 const ALLOWED_MAX: usize = 4096;
@@ -36,7 +38,8 @@ impl KernelNames {
         }
     }
 
-    /// How long the kernel may use the name of a directory without asking. Most names in a path are names of directories, which rarely change.
+    /// How long the kernel may use the name of a directory without asking. Most names in a path are
+    /// names of directories, which rarely change.
     pub(crate) fn allow(&self, Name { directory, name }: Name<'_>, inode: InodeId) -> Duration {
         if !self.cache.leases().are_granted() {
             return Duration::ZERO;
@@ -50,15 +53,16 @@ impl KernelNames {
             let until = now + DIRECTORY_NAMED + ON_THE_WAY;
             allowed.insert((directory, name.into()), until);
         }
-        // Checked last: if a notice arrives now, either this finds it, or `used_until` finds the name.
+        // Checked last: if a notice arrives now, either this finds it, or `used_until` finds the
+        // name.
         match self.cache.names.find_for(directory, name) {
             Some((Some(found), left)) if found == inode => left.min(DIRECTORY_NAMED),
             _ => Duration::ZERO,
         }
     }
 
-    /// Notes that a program of this host has renamed something. If it is a directory that the kernel uses without asking, the kernel uses the
-    /// new name for as long as the old one.
+    /// Notes that a program of this host has renamed something. If it is a directory that the
+    /// kernel uses without asking, the kernel uses the new name for as long as the old one.
     pub(crate) fn moved(&self, from: Name<'_>, to: Name<'_>) {
         let mut allowed = self.allowed.lock();
         if let Some(until) = allowed.get(&(from.directory, from.name.into())).copied() {
@@ -69,7 +73,8 @@ impl KernelNames {
         }
     }
 
-    /// Until when the kernel may use names that these notices are about. To be called when the leases know of the notices.
+    /// Until when the kernel may use names that these notices are about. To be called when the
+    /// leases know of the notices.
     pub(crate) fn used_until(&self, changed: &[Fact]) -> Option<Instant> {
         let allowed = self.allowed.lock();
         let until = changed.iter().filter_map(|fact| match fact {

@@ -1,16 +1,18 @@
 //! What the kernel has read into the pages that programs can change through mappings (mmap(2)).
 //!
-//! The kernel writes back whole pages, although the program may have changed a few bytes. The rest of a page is as old as
-//! the read that filled it, and other clients may have written it since. So the mount remembers what it has answered to
-//! such reads, compares it with what the kernel writes back, and sends only the difference. Behind the end of the file, a
-//! page has zeros, so what others append there is never overwritten.
+//! The kernel writes back whole pages, although the program may have changed a few bytes. The rest
+//! of a page is as old as the read that filled it, and other clients may have written it since. So
+//! the mount remembers what it has answered to such reads, compares it with what the kernel writes
+//! back, and sends only the difference. Behind the end of the file, a page has zeros, so what
+//! others append there is never overwritten.
 //!
-//! A program usually changes whole numbers, and some of their bytes stay equal. So a few equal bytes between changed ones
-//! count as changed too. **Two clients that change neighbouring bytes of one word through mappings can overwrite each
-//! other's.**
+//! A program usually changes whole numbers, and some of their bytes stay equal. So a few equal
+//! bytes between changed ones count as changed too. **Two clients that change neighbouring bytes of
+//! one word through mappings can overwrite each other's.**
 //!
-//! **Pages that a program has written completely with write(2) are not remembered.** If they are also changed through a
-//! mapping before the file is opened or locked again, they are sent as a whole.
+//! **Pages that a program has written completely with write(2) are not remembered.** If they are
+//! also changed through a mapping before the file is opened or locked again, they are sent as a
+//! whole.
 //!
 //! The memory is limited. If it is used up, the kernel has to drop the oldest pages first.
 
@@ -26,11 +28,13 @@ use types::id::InodeId;
 const PAGE: usize = 4096;
 /// The memory for remembered pages.
 const BYTES_MAX: usize = 256 << 20;
-/// If the kernel does not drop pages, more of them are read than remembered, and those are sent as a whole.
+/// If the kernel does not drop pages, more of them are read than remembered, and those are sent as
+/// a whole.
 const OVERFULL: usize = BYTES_MAX + BYTES_MAX / 2;
 /// What each page needs besides its content. Pages of zeros need nothing else.
 const PAGE_OVERHEAD: usize = 64;
-/// Reads whose pages were all read again are removed when there are this many, and twice as many as pages.
+/// Reads whose pages were all read again are removed when there are this many, and twice as many as
+/// pages.
 const READS_MIN: usize = 1024;
 /// The length of a number. Fewer equal bytes than this between two changed ones count as changed.
 const WORD: usize = 8;
@@ -52,7 +56,8 @@ struct Images {
     is_dropping: bool,
 }
 
-/// The remembered pages of a file. While this exists, every page that the kernel reads is remembered.
+/// The remembered pages of a file. While this exists, every page that the kernel reads is
+/// remembered.
 #[derive(Debug, Default)]
 struct FileImages {
     /// Handles through which programs can map the file for writing.
@@ -138,8 +143,8 @@ impl Images {
 }
 
 impl PageImages {
-    /// Notes that a program can map a file for writing. Returns whether all pages that the kernel may have of it are
-    /// remembered. Otherwise the kernel has to drop them before open(2) returns.
+    /// Notes that a program can map a file for writing. Returns whether all pages that the kernel
+    /// may have of it are remembered. Otherwise the kernel has to drop them before open(2) returns.
     pub(crate) fn opened(&self, inode: InodeId) -> bool {
         let mut images = self.0.lock();
         let file = images.files.entry(inode).or_default();
@@ -154,7 +159,8 @@ impl PageImages {
         }
     }
 
-    /// Notes that such a handle was closed. The pages stay remembered until the kernel reads others.
+    /// Notes that such a handle was closed. The pages stay remembered until the kernel reads
+    /// others.
     pub(crate) fn closed(&self, inode: InodeId) {
         let mut images = self.0.lock();
         if let Some(file) = images.files.get_mut(&inode) {
@@ -174,8 +180,9 @@ impl PageImages {
         self.0.lock().forget(inode);
     }
 
-    /// Notes that the kernel fills pages with `content`, and with zeros up to `length` bytes. Returns true if there are
-    /// too many remembered pages: then the caller calls `oldest` and `dropped` until there are not.
+    /// Notes that the kernel fills pages with `content`, and with zeros up to `length` bytes.
+    /// Returns true if there are too many remembered pages: then the caller calls `oldest` and
+    /// `dropped` until there are not.
     pub(crate) fn read(&self, inode: InodeId, offset: u64, length: usize, content: &[u8]) -> bool {
         let images = &mut *self.0.lock();
         let Some(file) = images.files.get(&inode) else {
@@ -240,8 +247,8 @@ impl PageImages {
         }
     }
 
-    /// Notes that the chains will have `data` where cached pages have it too: a program writes it with write(2), or the
-    /// kernel has written it back.
+    /// Notes that the chains will have `data` where cached pages have it too: a program writes it
+    /// with write(2), or the kernel has written it back.
     pub(crate) fn written(&self, inode: InodeId, offset: u64, data: &[u8]) {
         let end = offset + data.len() as u64;
         self.change(inode, offset..end, |place, range| {
@@ -258,7 +265,8 @@ impl PageImages {
         }
     }
 
-    /// Notes that a range becomes zeros, in the pages of the kernel too: the file is cut there, or a hole is made.
+    /// Notes that a range becomes zeros, in the pages of the kernel too: the file is cut there, or
+    /// a hole is made.
     pub(crate) fn zeroed(&self, inode: InodeId, range: Range<u64>) {
         self.change(inode, range, |place, _| place.fill(0));
     }
@@ -284,8 +292,9 @@ impl PageImages {
         images.bytes += more;
     }
 
-    /// The parts of `data` that a program has changed through a mapping, in order. The kernel writes `data` back from
-    /// pages that start at `offset`, and keeps the pages. The caller calls `written` for each part that it could write.
+    /// The parts of `data` that a program has changed through a mapping, in order. The kernel
+    /// writes `data` back from pages that start at `offset`, and keeps the pages. The caller calls
+    /// `written` for each part that it could write.
     pub(crate) fn changes(&self, inode: InodeId, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
         let images = self.0.lock();
         let (mut parts, file) = (Vec::new(), images.files.get(&inode));

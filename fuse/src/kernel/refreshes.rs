@@ -1,5 +1,5 @@
-//! Refreshing the kernel's cache after writes that have bypassed it. Writes to one file that end at about the same time
-//! share a notification of the kernel.
+//! Refreshing the kernel's cache after writes that have bypassed it. Writes to one file that end at
+//! about the same time share a notification of the kernel.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -25,8 +25,8 @@ struct Refresh {
 }
 
 impl Refreshes {
-    /// Returns when a refresh of the file has ended that began after this call. `refresh` is run if no other call has
-    /// done so.
+    /// Returns when a refresh of the file has ended that began after this call. `refresh` is run if
+    /// no other call has done so.
     pub(crate) async fn share(&self, inode: InodeId, refresh: impl Future<Output = ()>) {
         let known = self.0.lock().entry(inode).or_default().clone();
         let number = known.ended.fetch_add(1, Ordering::SeqCst) + 1;

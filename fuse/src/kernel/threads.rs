@@ -1,8 +1,10 @@
-//! Whether the thread of a program has processed an answer. The kernel does not say so, but the scheduler does.
+//! Whether the thread of a program has processed an answer. The kernel does not say so, but the
+//! scheduler does.
 //!
-//! An answer wakes the thread, which then does not sleep before it has processed the answer. So it has done that when it sleeps again, or
-//! when it has used enough CPU time. See `proc_pid_status(5)`, and `Documentation/scheduler/sched-stats.rst` in Linux. `/proc/<tid>/stat` has
-//! both, but it can wait for a program that starts from this mount.
+//! An answer wakes the thread, which then does not sleep before it has processed the answer. So it
+//! has done that when it sleeps again, or when it has used enough CPU time. See
+//! `proc_pid_status(5)`, and `Documentation/scheduler/sched-stats.rst` in Linux. `/proc/<tid>/stat`
+//! has both, but it can wait for a program that starts from this mount.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +26,8 @@ const RUN_MIN: Duration = Duration::from_millis(2);
 const HIDDEN_WAIT: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Waits until a thread has processed the answers that were sent to it, and for at most `STALL_MAX`.
+/// Waits until a thread has processed the answers that were sent to it, and for at most
+/// `STALL_MAX`.
 pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
     if is_hidden(thread) {
         return env.sleep(HIDDEN_WAIT).await;
@@ -41,9 +44,11 @@ pub(crate) async fn until_it_has_run(env: &Env, thread: u32) {
     }
 }
 
-/// The blocked writes to a file in the processes of these threads, as far as the mount may trace them.
+/// The blocked writes to a file in the processes of these threads, as far as the mount may trace
+/// them.
 ///
-/// There are none for a `reader` in a page fault. A failure would kill its program, and a mapping shows zeros behind the end of a file anyway.
+/// There are none for a `reader` in a page fault. A failure would kill its program, and a mapping
+/// shows zeros behind the end of a file anyway.
 pub(crate) async fn blocked_writes(
     env: &Env,
     reader: u32,
@@ -60,7 +65,8 @@ pub(crate) async fn blocked_writes(
                 threads.extend(threads_beside(*suspect));
             }
         }
-        // A write that begins after its thread was checked is missed, so the most likely threads come last.
+        // A write that begins after its thread was checked is missed, so the most likely threads
+        // come last.
         threads.retain(|thread| !suspects.contains(thread));
         let blocked = (threads.into_iter().chain(suspects))
             .filter(|thread| *thread != reader && status(*thread).contains("\nState:\tD"));
@@ -78,7 +84,8 @@ fn threads_beside(thread: u32) -> impl Iterator<Item = u32> {
     (entries.into_iter().flatten()).filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok())
 }
 
-/// The number and the arguments of the system call in which a thread waits, or -1 if it waits outside of one. See `proc_pid_syscall(5)`.
+/// The number and the arguments of the system call in which a thread waits, or -1 if it waits
+/// outside of one. See `proc_pid_syscall(5)`.
 fn system_call(thread: u32) -> String {
     fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default()
 }
@@ -114,7 +121,8 @@ fn present_write(thread: u32, file: InodeId) -> Option<Range<u64>> {
     Some(start..start.saturating_add(bytes))
 }
 
-/// The sum of the lengths in an array of `struct iovec` in the memory of a thread. See `proc_pid_mem(5)`.
+/// The sum of the lengths in an array of `struct iovec` in the memory of a thread. See
+/// `proc_pid_mem(5)`.
 fn vector_bytes(thread: u32, address: u64, count: u64) -> Option<u64> {
     const WORD: usize = size_of::<u64>();
     let count = usize::try_from(count.min(libc::UIO_MAXIOV.unsigned_abs().into())).ok()?;
@@ -135,7 +143,8 @@ pub(crate) fn status(thread: u32) -> String {
     fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default()
 }
 
-/// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides those of other users.
+/// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides
+/// those of other users.
 fn is_hidden(thread: u32) -> bool {
     let exists = |id| rustix::process::test_kill_process(id) != Err(Errno::SRCH);
     Pid::from_raw(thread.cast_signed().max(0))

@@ -1,5 +1,6 @@
-//! Pauses between retries. They double from a first value to a maximum. Each is drawn at random from the upper half of
-//! its range, so that clients which failed at the same time do not all retry at the same time.
+//! Pauses between retries. They double from a first value to a maximum. Each is drawn at random
+//! from the upper half of its range, so that clients which failed at the same time do not all retry
+//! at the same time.
 
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ impl Backoff {
         env.sleep(delay).await;
     }
 
-    /// Calls `look` until it returns something, with a pause between two calls. There is no limit: a caller with a
-    /// deadline has to add a timeout.
+    /// Calls `look` until it returns something, with a pause between two calls. There is no limit:
+    /// a caller with a deadline has to add a timeout.
     pub async fn until<T>(mut self, env: &Env, mut look: impl AsyncFnMut() -> Option<T>) -> T {
         loop {
             if let Some(found) = look().await {

@@ -1,10 +1,11 @@
-//! Memory for bulk data. It is page-aligned, which O_DIRECT and RDMA require, comes from a pool, and is passed on
-//! without copying.
+//! Memory for bulk data. It is page-aligned, which O_DIRECT and RDMA require, comes from a pool,
+//! and is passed on without copying.
 //!
-//! A `RegisteredBuf` is the only owner of its bytes and can write them. `freeze` turns it into a `SharedBuf`, which can
-//! be cloned and only be read. Both are views of an extent of a slab (`slab`). Transports register whole slabs, called
-//! regions. All of this is sound because two `RegisteredBuf`s never overlap: a new one gets an extent that no other
-//! buffer uses, and `split_to` divides an existing one.
+//! A `RegisteredBuf` is the only owner of its bytes and can write them. `freeze` turns it into a
+//! `SharedBuf`, which can be cloned and only be read. Both are views of an extent of a slab
+//! (`slab`). Transports register whole slabs, called regions. All of this is sound because two
+//! `RegisteredBuf`s never overlap: a new one gets an extent that no other buffer uses, and
+//! `split_to` divides an existing one.
 //!
 //! Reused extents contain old data. Code that fills only a part of a buffer must `truncate` it.
 
@@ -46,19 +47,21 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 static REGIONS_FREED: AtomicU64 = AtomicU64::new(0);
 
-/// The number of regions that were freed so far. When it changes, code that keeps regions registered has to look for
-/// freed ones.
+/// The number of regions that were freed so far. When it changes, code that keeps regions
+/// registered has to look for freed ones.
 pub fn regions_freed() -> u64 {
     REGIONS_FREED.load(Ordering::Acquire)
 }
 
-/// Lives as long as the memory of a region. Code that registers the region keeps a `Weak` of this to notice the end.
+/// Lives as long as the memory of a region. Code that registers the region keeps a `Weak` of this
+/// to notice the end.
 #[derive(Debug)]
 pub struct RegionLife(());
 
 impl Drop for RegionLife {
     fn drop(&mut self) {
-        // All `Weak` references are dead at this point. So code that sees the new count also finds the freed region.
+        // All `Weak` references are dead at this point. So code that sees the new count also finds
+        // the freed region.
         REGIONS_FREED.fetch_add(1, Ordering::Release);
     }
 }
@@ -97,11 +100,12 @@ impl<'a> RegionHandle<'a> {
         }
     }
 
-    /// The registration of the region with a device, which `register` makes at the first call with this number. The
-    /// region holds it as long as it lives.
+    /// The registration of the region with a device, which `register` makes at the first call with
+    /// this number. The region holds it as long as it lives.
     ///
-    /// `register` gets an owner of the memory. The registration must hold the owner until the device has given up the
-    /// memory. So the memory stays allocated while the device can access it.
+    /// `register` gets an owner of the memory. The registration must hold the owner until the
+    /// device has given up the memory. So the memory stays allocated while the device can access
+    /// it.
     ///
     /// # Errors
     /// The error of `register`.
@@ -215,15 +219,16 @@ impl fmt::Debug for BufPool {
 }
 
 impl BufPool {
-    /// Creates a pool that keeps at most `idle_bytes_max` bytes of unused memory. A slab of small buffers cannot be
-    /// freed while one of them is in use, so the pool can hold up to 16 times the memory of the used buffers.
+    /// Creates a pool that keeps at most `idle_bytes_max` bytes of unused memory. A slab of small
+    /// buffers cannot be freed while one of them is in use, so the pool can hold up to 16 times the
+    /// memory of the used buffers.
     pub fn new(idle_bytes_max: usize) -> Self {
         Self::with(idle_bytes_max, None)
     }
 
-    /// Like `new`, but the buffers lie in memory to which a transport can give another process of this host access.
-    /// Such memory has no huge pages on kernels before 6.1, so it suits clients better than storage nodes. If the
-    /// system refuses it, this is a usual pool.
+    /// Like `new`, but the buffers lie in memory to which a transport can give another process of
+    /// this host access. Such memory has no huge pages on kernels before 6.1, so it suits clients
+    /// better than storage nodes. If the system refuses it, this is a usual pool.
     ///
     /// A child that was forked must not use the pool of its parent.
     pub fn shared(idle_bytes_max: usize) -> Self {
@@ -242,8 +247,8 @@ impl BufPool {
         }))
     }
 
-    /// Keeps up to `bytes` of unused memory for a while, because making it again costs more than filling it. The caller has to call
-    /// `free_old` regularly.
+    /// Keeps up to `bytes` of unused memory for a while, because making it again costs more than
+    /// filling it. The caller has to call `free_old` regularly.
     pub fn keep_bursts(&self, bytes: usize) {
         self.0.burst_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -259,8 +264,8 @@ impl BufPool {
         self.0.memory.as_ref()
     }
 
-    /// Allocates a buffer of `length` bytes with unspecified (but initialized) content. The memory that it uses is the
-    /// next power of two.
+    /// Allocates a buffer of `length` bytes with unspecified (but initialized) content. The memory
+    /// that it uses is the next power of two.
     pub fn allocate(&self, length: usize) -> RegisteredBuf {
         let capacity = length.max(BUF_ALIGN).next_power_of_two();
         let recycled = self.0.free.lock().take(capacity);
@@ -329,8 +334,8 @@ impl RegisteredBuf {
         self.region.position_in(memory, self.offset)
     }
 
-    /// Ensures that this memory is not used for other buffers after this one, because another process may still access
-    /// it. Does nothing if no other process can.
+    /// Ensures that this memory is not used for other buffers after this one, because another
+    /// process may still access it. Does nothing if no other process can.
     pub fn retire(&self) {
         self.region.retire();
     }
@@ -384,7 +389,8 @@ impl Deref for RegisteredBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the view is inside the region, which is completely initialized, and no other view overlaps it.
+        // SAFETY: the view is inside the region, which is completely initialized, and no other view
+        // overlaps it.
         unsafe { slice::from_raw_parts(self.region.start(self.offset).as_ptr(), self.length) }
     }
 }
@@ -556,7 +562,8 @@ mod tests {
         assert_eq!(idle(), 2);
     }
 
-    /// Neither unused memory of another size nor partly used slabs prevent the reuse of memory of this size.
+    /// Neither unused memory of another size nor partly used slabs prevent the reuse of memory of
+    /// this size.
     #[test]
     fn memory_is_reused_whatever_was_allocated_before() {
         for kept in [0, 1] {

@@ -1,8 +1,8 @@
-//! Configuration files in TOML. Every key has a default. An unknown key is refused, and the error suggests the most
-//! similar one. `--print-config` prints all keys with comments.
+//! Configuration files in TOML. Every key has a default. An unknown key is refused, and the error
+//! suggests the most similar one. `--print-config` prints all keys with comments.
 //!
-//! A configuration is a serde struct with `#[serde(default, deny_unknown_fields)]` that implements `Config`. The comments of its fields
-//! are what users read.
+//! A configuration is a serde struct with `#[serde(default, deny_unknown_fields)]` that implements
+//! `Config`. The comments of its fields are what users read.
 
 use std::{
     fmt::Write as _,
@@ -201,7 +201,8 @@ fn print_table(out: &mut String, table: &toml::Table, docs: &[Key], prefix: &str
     }
 }
 
-/// Changes a file of this user, and keeps its comments and permissions. Returns whether its text has changed. Blocks.
+/// Changes a file of this user, and keeps its comments and permissions. Returns whether its text
+/// has changed. Blocks.
 ///
 /// # Errors
 /// When the file cannot be read or replaced, is not TOML, belongs to another user, or is read-only.

@@ -1,5 +1,5 @@
-//! Counts the allocations and the readings of the clock of this process. Times are noisy, and these counts are not, so tests have budgets for
-//! them. `/metrics` shows them.
+//! Counts the allocations and the readings of the clock of this process. Times are noisy, and these
+//! counts are not, so tests have budgets for them. `/metrics` shows them.
 
 use std::{
     alloc::{GlobalAlloc, Layout},

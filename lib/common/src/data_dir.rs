@@ -1,8 +1,10 @@
-//! Data directories. Each belongs to one role and one format version, and is used by one process at a time.
+//! Data directories. Each belongs to one role and one format version, and is used by one process at
+//! a time.
 //!
-//! `VERSION` contains `penstock <role> <format version>`. `LOCK` is locked with flock(2), which the kernel releases
-//! even after kill -9, and contains the process id of the owner for error messages. `CLUSTER` contains the id of the
-//! cluster that the directory belongs to, as 32 hexadecimal digits. It is written once and never replaced.
+//! `VERSION` contains `penstock <role> <format version>`. `LOCK` is locked with flock(2), which the
+//! kernel releases even after kill -9, and contains the process id of the owner for error messages.
+//! `CLUSTER` contains the id of the cluster that the directory belongs to, as 32 hexadecimal
+//! digits. It is written once and never replaced.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -155,8 +157,8 @@ impl DataDir {
         })
     }
 
-    /// Opens an existing directory for reading, without changing anything in it. Meanwhile no other process can open
-    /// it.
+    /// Opens an existing directory for reading, without changing anything in it. Meanwhile no other
+    /// process can open it.
     ///
     /// # Errors
     /// See `DataDirError`.
@@ -191,8 +193,8 @@ impl DataDir {
         let lock_path = path.join("LOCK");
         let lock = match File::open(&lock_path) {
             Ok(lock) => lock,
-            // The LOCK file may be missing in a copy of a directory. Then no process uses the directory, and the
-            // directory itself is locked instead.
+            // The LOCK file may be missing in a copy of a directory. Then no process uses the
+            // directory, and the directory itself is locked instead.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 File::open(path).map_err(io("open", path))?
             }
@@ -211,7 +213,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Identifies the lock, by the boot of the kernel and the inode of the file. A copy of the directory has another id. `None` without `/proc`.
+    /// Identifies the lock, by the boot of the kernel and the inode of the file. A copy of the
+    /// directory has another id. `None` without `/proc`.
     pub fn lock_id(&self) -> Option<DirectoryLockId> {
         let kernel = u128::from_str_radix(&kernel_boot_id()?.trim().replace('-', ""), 16).ok()?;
         let file = self.lock.metadata().ok()?;
@@ -244,8 +247,8 @@ impl DataDir {
         id.map(Some).ok_or(DataDirError::DamagedCluster { path })
     }
 
-    /// Assigns the directory to a cluster permanently. The assignment is durable when this returns. Does nothing if the
-    /// directory already belongs to this cluster.
+    /// Assigns the directory to a cluster permanently. The assignment is durable when this returns.
+    /// Does nothing if the directory already belongs to this cluster.
     ///
     /// # Errors
     /// `OtherCluster` if it belongs to another cluster, and the errors of `cluster`.
@@ -261,7 +264,8 @@ impl DataDir {
         }
     }
 
-    /// Writes a small file into the directory. After a crash, it has either the old or the new content. Blocks.
+    /// Writes a small file into the directory. After a crash, it has either the old or the new
+    /// content. Blocks.
     ///
     /// # Errors
     /// When the operating system returns an error.
@@ -288,7 +292,8 @@ pub fn kernel_boot_id() -> Option<String> {
 /// Like `DataDir::write`, for a task that does not own the `DataDir` of this process. Blocks.
 ///
 /// # Errors
-/// When `dir` is no data directory, for example because its disk is not mounted, or the operating system returns an error.
+/// When `dir` is no data directory, for example because its disk is not mounted, or the operating
+/// system returns an error.
 pub fn write_into(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::metadata(dir.join("VERSION"))?;
     replace_durably(dir, &dir.join(name), bytes)
@@ -318,10 +323,12 @@ pub fn space(path: &Path) -> io::Result<Space> {
 
 /// Whether this entry shows that a directory without a VERSION file has data of another program.
 fn is_foreign(entry: &fs::DirEntry) -> bool {
-    /// `VERSION.new` remains after a crash during `write_durably`, and `lost+found` exists in a new file system.
+    /// `VERSION.new` remains after a crash during `write_durably`, and `lost+found` exists in a new
+    /// file system.
     const HARMLESS: [&str; 3] = ["LOCK", "VERSION.new", "lost+found"];
     let name = entry.file_name();
-    // A storage node can have its disks inside its own directory, and a disk may have been created first.
+    // A storage node can have its disks inside its own directory, and a disk may have been created
+    // first.
     let version = fs::read_to_string(entry.path().join("VERSION"));
     !HARMLESS.iter().any(|harmless| name == *harmless)
         && !version.is_ok_and(|version| version.starts_with("penstock "))

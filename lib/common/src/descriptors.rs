@@ -7,8 +7,8 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
-/// Raises the limit of open files to the maximum that the system allows this process. The default limit is low because
-/// of old programs.
+/// Raises the limit of open files to the maximum that the system allows this process. The default
+/// limit is low because of old programs.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -20,8 +20,8 @@ pub fn raise_limit() {
     }
 }
 
-/// Whether an error only means that this process, or the machine, has no file descriptor left. Such an error is
-/// temporary, and says nothing about the file or the peer.
+/// Whether an error only means that this process, or the machine, has no file descriptor left. Such
+/// an error is temporary, and says nothing about the file or the peer.
 pub fn are_used_up(error: &io::Error) -> bool {
     let code = error.raw_os_error();
     [Errno::MFILE, Errno::NFILE]

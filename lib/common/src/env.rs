@@ -1,11 +1,12 @@
 //! The clock, randomness and spawning: everything that could make two runs differ.
 //!
-//! No other module reads a clock, creates random numbers, or starts a task or thread (clippy forbids it). Time is
-//! tokio's, so a test can pause it. `Env::seeded` determines all random numbers. So with a single-threaded runtime, one
-//! seed determines a whole run.
+//! No other module reads a clock, creates random numbers, or starts a task or thread (clippy
+//! forbids it). Time is tokio's, so a test can pause it. `Env::seeded` determines all random
+//! numbers. So with a single-threaded runtime, one seed determines a whole run.
 //!
-//! There are two kinds of time, which are never mixed. `Instant` is monotonic and decides about leases and deadlines.
-//! `WallTime` is what users see in mtime and in logs. It decides nothing, but a client whose wall clock jumps checks its unsent data first.
+//! There are two kinds of time, which are never mixed. `Instant` is monotonic and decides about
+//! leases and deadlines. `WallTime` is what users see in mtime and in logs. It decides nothing, but
+//! a client whose wall clock jumps checks its unsent data first.
 #![allow(
     clippy::disallowed_methods,
     reason = "this is the only module that uses the real clock, randomness and threads"
@@ -54,8 +55,8 @@ pub struct WallTime(pub u64);
 #[error("timed out")]
 pub struct Elapsed;
 
-/// A spawned task. The task continues when this is dropped. `abort` ends it. `join` returns its result, or `None` when
-/// it was aborted or panicked (the panic hook logs the panic).
+/// A spawned task. The task continues when this is dropped. `abort` ends it. `join` returns its
+/// result, or `None` when it was aborted or panicked (the panic hook logs the panic).
 #[derive(Debug)]
 pub struct Task<T> {
     name: &'static str,
@@ -122,8 +123,8 @@ pub fn pause_thread(duration: Duration) {
     thread::sleep(duration);
 }
 
-/// Lets all tasks run that are ready now, and then continues. tokio's `yield_now` has a higher cost, because it also
-/// polls all file descriptors before it continues.
+/// Lets all tasks run that are ready now, and then continues. tokio's `yield_now` has a higher
+/// cost, because it also polls all file descriptors before it continues.
 pub async fn yield_to_ready_tasks() {
     let mut first = true;
     poll_fn(|context| {
@@ -136,8 +137,8 @@ pub async fn yield_to_ready_tasks() {
     .await;
 }
 
-/// The clock, randomness and spawning for one process. Cheap to clone. It is always passed as an argument and never
-/// global.
+/// The clock, randomness and spawning for one process. Cheap to clone. It is always passed as an
+/// argument and never global.
 #[derive(Clone)]
 pub struct Env {
     shared: Arc<Sources>,
@@ -167,8 +168,9 @@ impl Drift {
         self.since + self.world_time(local.saturating_duration_since(self.since))
     }
 
-    /// Rounds up, because `local` rounds down. Otherwise a timer could end before the clock of the process has reached its
-    /// deadline, and a task that waits for the deadline in a loop would never let simulated time advance.
+    /// Rounds up, because `local` rounds down. Otherwise a timer could end before the clock of the
+    /// process has reached its deadline, and a task that waits for the deadline in a loop would
+    /// never let simulated time advance.
     fn world_time(self, local: Duration) -> Duration {
         let nanos = (local.as_nanos() * u128::from(MICROS)).div_ceil(self.micros_per_second.into());
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
@@ -194,8 +196,9 @@ enum WallClock {
     },
 }
 
-/// The maximum number of lines about slow requests that a process logs in each `SLOW_REQUESTS_PERIOD`, which is 172 800
-/// lines a day. Most lines have less than 500 bytes. Those with a long error or many carried requests are longer.
+/// The maximum number of lines about slow requests that a process logs in each
+/// `SLOW_REQUESTS_PERIOD`, which is 172 800 lines a day. Most lines have less than 500 bytes. Those
+/// with a long error or many carried requests are longer.
 const SLOW_REQUESTS_MAX: u32 = 20;
 pub(crate) const SLOW_REQUESTS_PERIOD: Duration = Duration::from_secs(10);
 
@@ -214,13 +217,15 @@ impl Env {
         Self::build(SmallRng::from_os_rng(), WallClock::System, None)
     }
 
-    /// A repeatable environment. Requires a tokio runtime, which should be single-threaded with paused time.
+    /// A repeatable environment. Requires a tokio runtime, which should be single-threaded with
+    /// paused time.
     pub fn seeded(seed: u64) -> Self {
         Self::seeded_with(seed, None)
     }
 
-    /// Like `seeded`, but the code contains a deliberate mistake, which it asks for with `makes_mistake`. A simulation
-    /// uses this to prove that it would find the mistake. `real` never has mistakes.
+    /// Like `seeded`, but the code contains a deliberate mistake, which it asks for with
+    /// `makes_mistake`. A simulation uses this to prove that it would find the mistake. `real`
+    /// never has mistakes.
     pub fn seeded_with(seed: u64, mistake: Option<Mistake>) -> Self {
         Self::build(
             SmallRng::seed_from_u64(seed),
@@ -262,7 +267,8 @@ impl Env {
         }
     }
 
-    /// The same environment for a simulated process, whose tasks add the nanoseconds of processor time that they use to `meter`.
+    /// The same environment for a simulated process, whose tasks add the nanoseconds of processor
+    /// time that they use to `meter`.
     #[must_use]
     pub fn with_meter(&self, meter: Arc<AtomicU64>) -> Self {
         Self {
@@ -293,7 +299,8 @@ impl Env {
         self.drift.map_or(now, |drift| drift.local(now))
     }
 
-    /// The same as `now`, but this clock also advances while the machine is suspended (CLOCK_BOOTTIME). Timers do not use it.
+    /// The same as `now`, but this clock also advances while the machine is suspended
+    /// (CLOCK_BOOTTIME). Timers do not use it.
     pub fn now_with_suspends(&self) -> Instant {
         let read = |clock| Duration::try_from(clock_gettime(clock)).unwrap_or_default();
         let suspended = match self.shared.wall {
@@ -379,14 +386,16 @@ impl Env {
         self.start(name, Box::pin(future))
     }
 
-    /// Starts a task like `spawn`, but runs it on this thread until it has to wait. Only when it can continue does the
-    /// runtime get it. So starting a task from a thread outside of the runtime does not wake another thread.
+    /// Starts a task like `spawn`, but runs it on this thread until it has to wait. Only when it
+    /// can continue does the runtime get it. So starting a task from a thread outside of the
+    /// runtime does not wake another thread.
     ///
-    /// The task does not overtake one that a thread outside of the runtime has spawned before. If there is one that has
-    /// not begun, this works like `spawn`.
+    /// The task does not overtake one that a thread outside of the runtime has spawned before. If
+    /// there is one that has not begun, this works like `spawn`.
     ///
-    /// The first part must not take long, because this thread probably has other work to do. The task must wait for a
-    /// time, such as its deadline, whenever it waits. Otherwise the end of the runtime does not drop it.
+    /// The first part must not take long, because this thread probably has other work to do. The
+    /// task must wait for a time, such as its deadline, whenever it waits. Otherwise the end of the
+    /// runtime does not drop it.
     pub fn start_here<F>(&self, name: &'static str, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -399,9 +408,9 @@ impl Env {
         }
     }
 
-    /// Starts a task that no code will abort or wait for. It runs in the runtime, like one of `spawn_here`. But during the
-    /// first part of a task of `start_here`, this thread also runs the first part of the new task, after the other one.
-    /// So the conditions of `start_here` apply.
+    /// Starts a task that no code will abort or wait for. It runs in the runtime, like one of
+    /// `spawn_here`. But during the first part of a task of `start_here`, this thread also runs the
+    /// first part of the new task, after the other one. So the conditions of `start_here` apply.
     pub fn spawn_detached<F>(&self, name: &'static str, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -411,8 +420,8 @@ impl Env {
         }
     }
 
-    /// Starts a task of any type. For tokio all tasks with the same result have one type, so its code is compiled once
-    /// for them and not for each.
+    /// Starts a task of any type. For tokio all tasks with the same result have one type, so its
+    /// code is compiled once for them and not for each.
     fn start<T: Send + 'static>(&self, name: &'static str, future: Boxed<T>) -> Task<T> {
         tracing::trace!(task = name, "spawn");
         let future = match tokio::task::try_id() {
@@ -427,8 +436,9 @@ impl Env {
         Task { name, handle }
     }
 
-    /// Runs blocking code (a file system call, a database) on a thread for blocking work. A repeatable environment runs
-    /// it directly, because the other thread would finish at a different time in each run.
+    /// Runs blocking code (a file system call, a database) on a thread for blocking work. A
+    /// repeatable environment runs it directly, because the other thread would finish at a
+    /// different time in each run.
     ///
     /// # Panics
     /// When `work` panics.
@@ -467,8 +477,8 @@ impl Env {
             Ok(value) => value,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // Blocking work is cancelled only when the runtime shuts down, and then the caller does not need a
-                // result.
+                // Blocking work is cancelled only when the runtime shuts down, and then the caller
+                // does not need a result.
                 Err(_) => std::future::pending().await,
             },
         }
@@ -496,7 +506,8 @@ impl Env {
         (u128::from(self.random_u64()) << 64) | u128::from(self.random_u64())
     }
 
-    /// A random number that other processes cannot guess, not even from other random numbers of this process.
+    /// A random number that other processes cannot guess, not even from other random numbers of
+    /// this process.
     pub fn secret(&self) -> u128 {
         if matches!(self.shared.wall, WallClock::Simulated { .. }) {
             return self.random_u128();
@@ -505,8 +516,9 @@ impl Env {
         (u128::from(system.next_u64()) << 64) | u128::from(system.next_u64())
     }
 
-    /// A random number for the id of a request. It takes no lock and nothing from the sequence of the other random
-    /// numbers, so a seed gives them the same values however many requests there are.
+    /// A random number for the id of a request. It takes no lock and nothing from the sequence of
+    /// the other random numbers, so a seed gives them the same values however many requests there
+    /// are.
     pub(crate) fn trace_number(&self) -> u64 {
         // SplitMix64.
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -565,7 +577,8 @@ mod tests {
             let env = Env::seeded(1).with_drift(micros_per_second);
             let drift = env.drift.unwrap();
             for millis in 1..3000 {
-                // Timers count whole milliseconds, so this is the deadline that they miss most narrowly.
+                // Timers count whole milliseconds, so this is the deadline that they miss most
+                // narrowly.
                 let tick = drift.since + Duration::from_millis(millis);
                 let deadline = drift.local(tick) + Duration::from_nanos(1);
                 env.sleep_until(deadline).await;

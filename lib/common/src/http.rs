@@ -1,14 +1,16 @@
-//! The admin port of every process: `/metrics` for Prometheus, `/healthz` for people and probes, and the pages of its
-//! role.
+//! The admin port of every process: `/metrics` for Prometheus, `/healthz` for people and probes,
+//! and the pages of its role.
 //!
-//! `/healthz` answers 200 and `ready`, or 503 and one line per reason why the process is not ready. `/readyz` does the same, unless
-//! the role has its own answer to whether the next server may be stopped.
+//! `/healthz` answers 200 and `ready`, or 503 and one line per reason why the process is not ready.
+//! `/readyz` does the same, unless the role has its own answer to whether the next server may be
+//! stopped.
 //!
-//! The port needs no key. So it refuses unknown names in `Host`: otherwise a web page could read it through the browser of an operator, by
-//! pointing its own name at this address (DNS rebinding).
+//! The port needs no key. So it refuses unknown names in `Host`: otherwise a web page could read it
+//! through the browser of an operator, by pointing its own name at this address (DNS rebinding).
 //!
-//! One task serves all connections, because these are few pages, which are quickly made. hyper is used directly: a web
-//! framework would take more time to compile than everything else in this crate.
+//! One task serves all connections, because these are few pages, which are quickly made. hyper is
+//! used directly: a web framework would take more time to compile than everything else in this
+//! crate.
 
 mod connections;
 
@@ -45,8 +47,8 @@ const UPKEEP_EVERY: Duration = Duration::from_secs(1);
 /// The time limit for sending a request, and for accepting the next part of an answer.
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
 
-/// Why a process is not ready: the reason for each part that is not. The process is ready when there is none. Each
-/// change is logged.
+/// Why a process is not ready: the reason for each part that is not. The process is ready when
+/// there is none. Each change is logged.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(Arc<Mutex<BTreeMap<&'static str, String>>>);
 
@@ -140,8 +142,9 @@ impl Page {
     }
 }
 
-/// Serves the admin port until shutdown. Returns the address that it uses. `pages` are those of the role. The text
-/// of one with the path `/metrics` is added to the metrics of the process. It answers to `names`, to the name of this machine, and to IP addresses.
+/// Serves the admin port until shutdown. Returns the address that it uses. `pages` are those of the
+/// role. The text of one with the path `/metrics` is added to the metrics of the process. It
+/// answers to `names`, to the name of this machine, and to IP addresses.
 ///
 /// # Errors
 /// When the address cannot be bound.

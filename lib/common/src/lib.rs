@@ -1,6 +1,7 @@
 //! Support code that all roles need. It knows nothing about chunks, inodes or chains.
 //!
-//! Invariant: only `env` reads a clock, creates randomness or spawns tasks. Only `buf` owns aligned memory.
+//! Invariant: only `env` reads a clock, creates randomness or spawns tasks. Only `buf` owns aligned
+//! memory.
 
 pub mod backoff;
 pub mod buf;

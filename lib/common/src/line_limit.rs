@@ -1,4 +1,5 @@
-//! Bounds how many lines of one kind a process logs, so that a storm of events fills neither the log nor the disk.
+//! Bounds how many lines of one kind a process logs, so that a storm of events fills neither the
+//! log nor the disk.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Starts logging, to standard error or to a file of bounded size, as text or JSON.
 //!
-//! Two environment variables apply to every process of Penstock. `PENSTOCK_LOG` (for example `storage=debug,info`)
-//! replaces the filter of the configuration. `PENSTOCK_SLOW_MS` sets the time after which a request is logged as slow
-//! (`trace`).
+//! Two environment variables apply to every process of Penstock. `PENSTOCK_LOG` (for example
+//! `storage=debug,info`) replaces the filter of the configuration. `PENSTOCK_SLOW_MS` sets the time
+//! after which a request is logged as slow (`trace`).
 
 use std::{
     fs::{File, OpenOptions},
@@ -43,7 +43,8 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts logging to standard error. `PENSTOCK_LOG` replaces `filter`. A second call in one process changes nothing.
+/// Starts logging to standard error. `PENSTOCK_LOG` replaces `filter`. A second call in one process
+/// changes nothing.
 ///
 /// # Errors
 /// When the filter is not valid.
@@ -51,8 +52,8 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     start(filter, format, BoxMakeWriter::new(io::stderr))
 }
 
-/// Starts logging to a file, as `init` does. The file holds at most 16 MiB. When it is full, its content replaces that
-/// of a second file, whose name ends with `.old`.
+/// Starts logging to a file, as `init` does. The file holds at most 16 MiB. When it is full, its
+/// content replaces that of a second file, whose name ends with `.old`.
 ///
 /// # Errors
 /// When the filter is not valid.
@@ -97,8 +98,8 @@ pub fn change_filter(filter: &str) {
     }
 }
 
-/// Its maximum level is that of the filter. So a line of a more detailed level costs only one comparison, also in
-/// libraries.
+/// Its maximum level is that of the filter. So a line of a more detailed level costs only one
+/// comparison, also in libraries.
 fn subscriber(
     filter: Targets,
     format: LogFormat,
@@ -160,7 +161,8 @@ impl LogFile {
     fn add(&mut self, bytes: &[u8], max: u64) -> io::Result<()> {
         if self.length + bytes.len() as u64 > max {
             let moved = self.move_content();
-            // The size is bounded even if the older lines are lost, for example because the disk is full.
+            // The size is bounded even if the older lines are lost, for example because the disk is
+            // full.
             self.file.set_len(0)?;
             self.length = 0;
             if let Err(error) = moved {
@@ -174,8 +176,9 @@ impl LogFile {
         Ok(())
     }
 
-    /// Copies the content to the second file. Does not rename the file, because panics and other output of this process
-    /// go to the same open file. Does not open it again, because its path can be missing or name another file by now.
+    /// Copies the content to the second file. Does not rename the file, because panics and other
+    /// output of this process go to the same open file. Does not open it again, because its path
+    /// can be missing or name another file by now.
     fn move_content(&mut self) -> io::Result<()> {
         let mut old = self.path.clone().into_os_string();
         old.push(".old");

@@ -1,5 +1,6 @@
-//! The metrics of a process, collected with the `metrics` crate. `/metrics` of the admin port (`http`) returns them in
-//! the text format of Prometheus. Each crate declares the names of its metrics once, in a file `metrics.rs`.
+//! The metrics of a process, collected with the `metrics` crate. `/metrics` of the admin port
+//! (`http`) returns them in the text format of Prometheus. Each crate declares the names of its
+//! metrics once, in a file `metrics.rs`.
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
@@ -27,7 +28,8 @@ pub fn install() -> PrometheusHandle {
         .clone()
 }
 
-/// Makes this process record no metrics, unless it has begun to. In a simulation, they would take a seventh of the time.
+/// Makes this process record no metrics, unless it has begun to. In a simulation, they would take a
+/// seventh of the time.
 pub fn disable() {
     INSTALLED
         .lock()

@@ -1,4 +1,5 @@
-//! Directories and files that other users of this machine can neither read nor lock, nor create in advance.
+//! Directories and files that other users of this machine can neither read nor lock, nor create in
+//! advance.
 //!
 //! The checks use the open descriptor, so the file cannot be replaced between a check and its use.
 
@@ -16,16 +17,18 @@ use rustix::{
 
 /// Permissions of a directory that only its owner can use.
 pub const OWNER_ONLY: u32 = 0o700;
-/// Permissions of a directory whose content others can access only if they know the names. They cannot list it.
+/// Permissions of a directory whose content others can access only if they know the names. They
+/// cannot list it.
 pub const PASS_THROUGH: u32 = 0o711;
 /// Permissions of a file that only its owner can use.
 const FILE: u32 = 0o600;
 
-/// Opens a directory of this user. Creates it and its parents if they are missing. An existing directory loses all
-/// permissions that `mode` does not have.
+/// Opens a directory of this user. Creates it and its parents if they are missing. An existing
+/// directory loses all permissions that `mode` does not have.
 ///
 /// # Errors
-/// When the path is a symbolic link or belongs to another user, or the operating system returns an error.
+/// When the path is a symbolic link or belongs to another user, or the operating system returns an
+/// error.
 pub fn make_directory(path: &Path, mode: u32) -> io::Result<File> {
     if let Some(parent) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
         fs::create_dir_all(parent)?;
@@ -49,8 +52,8 @@ pub fn make_directory(path: &Path, mode: u32) -> io::Result<File> {
 /// See `make_directory`.
 pub fn open_directory(path: &Path, mode: u32) -> io::Result<File> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    // Opened without access rights first, so that the owner can be reported even for a directory that this process
-    // cannot read.
+    // Opened without access rights first, so that the owner can be reported even for a directory
+    // that this process cannot read.
     let handle = rustix::fs::open(path, flags | OFlags::PATH, Mode::empty())
         .map_err(|errno| explain(path, errno.into()))?;
     check_owner(rustix::fs::fstat(&handle)?.st_uid)?;
@@ -59,12 +62,12 @@ pub fn open_directory(path: &Path, mode: u32) -> io::Result<File> {
     Ok(dir)
 }
 
-/// Opens a file of this user, and creates it if `options` say so. Only the owner can access it afterwards, also if it
-/// existed before.
+/// Opens a file of this user, and creates it if `options` say so. Only the owner can access it
+/// afterwards, also if it existed before.
 ///
 /// # Errors
-/// When the path is a symbolic link, is not a regular file or belongs to another user, or the operating system returns
-/// an error.
+/// When the path is a symbolic link, is not a regular file or belongs to another user, or the
+/// operating system returns an error.
 pub fn open_file(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     // Without NONBLOCK, opening a named pipe would wait for its other end.
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
@@ -96,8 +99,8 @@ pub fn create_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// From now on, only the owner can access new files and directories of this process, also those that a library creates.
-/// This includes the parents of data directories.
+/// From now on, only the owner can access new files and directories of this process, also those
+/// that a library creates. This includes the parents of data directories.
 pub fn restrict_new_files() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
@@ -124,7 +127,8 @@ fn refused(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
 
-/// The error of the operating system for a link ("too many levels", "not a directory") would be misleading.
+/// The error of the operating system for a link ("too many levels", "not a directory") would be
+/// misleading.
 fn explain(path: &Path, error: io::Error) -> io::Error {
     match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_symlink() => refused(format!(

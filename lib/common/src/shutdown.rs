@@ -1,4 +1,5 @@
-//! The signal to shut down a process: all its parts stop accepting work, finish what is under way, and end.
+//! The signal to shut down a process: all its parts stop accepting work, finish what is under way,
+//! and end.
 
 use std::sync::Arc;
 
@@ -49,8 +50,9 @@ impl ShutdownSignal {
     }
 }
 
-/// Completes on SIGINT (Ctrl-C), SIGHUP (a closed terminal) or SIGTERM. These signals no longer kill the process as soon as this function was
-/// called, even before the first poll. Under nohup(1), SIGHUP stays ignored.
+/// Completes on SIGINT (Ctrl-C), SIGHUP (a closed terminal) or SIGTERM. These signals no longer
+/// kill the process as soon as this function was called, even before the first poll. Under
+/// nohup(1), SIGHUP stays ignored.
 ///
 /// # Errors
 /// When the handlers cannot be installed.

@@ -1,4 +1,5 @@
-//! What the tests of all crates read from the environment (docs/internals/testing). Only tests use this.
+//! What the tests of all crates read from the environment (docs/internals/testing). Only tests use
+//! this.
 
 use std::{
     os::fd::{AsFd as _, OwnedFd},
@@ -11,7 +12,8 @@ use crate::buf::ProgramMemory;
 
 use std::{env, io::Write as _};
 
-/// The value for the present effort, which `PENSTOCK_EFFORT` names: `quick` (the default), `ci` or `long`.
+/// The value for the present effort, which `PENSTOCK_EFFORT` names: `quick` (the default), `ci` or
+/// `long`.
 ///
 /// # Panics
 /// When the variable has another value.

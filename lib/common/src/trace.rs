@@ -1,16 +1,18 @@
-//! Finding a slow request: an id travels with each request through all processes, and each process logs the request
-//! when it takes longer than a limit (`set_limit`).
+//! Finding a slow request: an id travels with each request through all processes, and each process
+//! logs the request when it takes longer than a limit (`set_limit`).
 //!
-//! `watch` runs a request under its id. Code that runs inside it can name what it waits for with `step`, and finds the
-//! id with `current`. The context belongs to the task, so no function has to pass it on. `net` sends the id with each
-//! request and calls `watch` at the server. A task that is spawned starts without a context.
+//! `watch` runs a request under its id. Code that runs inside it can name what it waits for with
+//! `step`, and finds the id with `current`. The context belongs to the task, so no function has to
+//! pass it on. `net` sends the id with each request and calls `watch` at the server. A task that is
+//! spawned starts without a context.
 //!
-//! A slow request is logged once while it still runs, so that a process that hangs is found at once, and again with its
-//! result when it ends. Steps may overlap, for example when a replica writes to its disk and forwards an update at the
-//! same time. So their times can add up to more than the total.
+//! A slow request is logged once while it still runs, so that a process that hangs is found at
+//! once, and again with its result when it ends. Steps may overlap, for example when a replica
+//! writes to its disk and forwards an update at the same time. So their times can add up to more
+//! than the total.
 //!
-//! A request that is not slow costs only a timer and a few reads of the clock. Nothing is formatted for it, and the
-//! memory for its steps is reused.
+//! A request that is not slow costs only a timer and a few reads of the clock. Nothing is formatted
+//! for it, and the memory for its steps is reused.
 
 mod watched;
 
@@ -35,7 +37,8 @@ tokio::task_local! {
 /// See `set_limit`.
 static LIMIT_MS: AtomicU64 = AtomicU64::new(1000);
 
-/// Requests that take longer than this are logged, from now on and in the whole process. The default is 1 s.
+/// Requests that take longer than this are logged, from now on and in the whole process. The
+/// default is 1 s.
 pub fn set_limit(limit: Duration) {
     let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
     LIMIT_MS.store(ms, Ordering::Relaxed);
@@ -145,8 +148,9 @@ impl Request {
     }
 }
 
-/// The work of a request. The caller pins it, with `pin!`. If these functions took it by value, each of them would hold
-/// several copies of a large future, and the stack of a thread could overflow.
+/// The work of a request. The caller pins it, with `pin!`. If these functions took it by value,
+/// each of them would hold several copies of a large future, and the stack of a thread could
+/// overflow.
 pub type Work<'a, T> = Pin<&'a mut (dyn Future<Output = T> + Send + 'a)>;
 
 /// The context of a task.
@@ -177,7 +181,8 @@ pub async fn watch<T>(env: &Env, request: Request, mut work: Work<'_, T>) -> T {
     CONTEXT.scope(context, watched).await
 }
 
-/// Runs `work` as part of the current request. If there is none, `work` counts as a request of its own.
+/// Runs `work` as part of the current request. If there is none, `work` counts as a request of its
+/// own.
 pub async fn enter<T>(env: &Env, operation: &'static str, work: Work<'_, T>) -> T {
     match current() {
         Current::None => watch(env, Request::new(env, operation), work).await,
@@ -203,9 +208,9 @@ pub async fn untraced<T>(work: Work<'_, T>) -> T {
     CONTEXT.scope(context, work).await
 }
 
-/// Runs one request that carries parts of others, with one element of `ids` for each part. When all parts belong to the
-/// same request, it has the id of that one. Otherwise it gets an id of its own, and its line in the log names the
-/// others.
+/// Runs one request that carries parts of others, with one element of `ids` for each part. When all
+/// parts belong to the same request, it has the id of that one. Otherwise it gets an id of its own,
+/// and its line in the log names the others.
 pub async fn carry_all<T>(
     env: &Env,
     operation: &'static str,
@@ -257,8 +262,8 @@ pub fn current_id() -> Option<TraceId> {
 #[must_use = "the step ends when this is dropped"]
 pub struct StepGuard(Option<usize>);
 
-/// Begins a step of the current request, such as waiting for a lock. When steps of one name overlap, the time counts
-/// once, and the log shows the subject of the first of them.
+/// Begins a step of the current request, such as waiting for a lock. When steps of one name
+/// overlap, the time counts once, and the log shows the subject of the first of them.
 pub fn step(name: &'static str, subject: Subject) -> StepGuard {
     let begun = CONTEXT.try_with(|context| {
         let watched = context.watched.as_ref()?;
@@ -267,7 +272,8 @@ pub fn step(name: &'static str, subject: Subject) -> StepGuard {
     StepGuard(begun.ok().flatten())
 }
 
-/// Runs `work` as a step that begins when it first has to wait. Work that does not wait costs no reading of the clock.
+/// Runs `work` as a step that begins when it first has to wait. Work that does not wait costs no
+/// reading of the clock.
 pub async fn waiting<T>(name: &'static str, mut work: Work<'_, T>) -> T {
     let mut begun = None;
     std::future::poll_fn(|cx| {
@@ -280,7 +286,8 @@ pub async fn waiting<T>(name: &'static str, mut work: Work<'_, T>) -> T {
     .await
 }
 
-/// Says that the current request ends now, unless another step begins. That saves a reading of the clock.
+/// Says that the current request ends now, unless another step begins. That saves a reading of the
+/// clock.
 pub fn ends_at(now: Instant) {
     in_watched(|watched| watched.end_at(now));
 }
@@ -309,8 +316,8 @@ pub fn succeeded() {
     in_watched(Watched::succeed);
 }
 
-/// Records an error of the current request. It is logged as the result, unless the request continues and succeeds. Does
-/// nothing for a request that is not slow.
+/// Records an error of the current request. It is logged as the result, unless the request
+/// continues and succeeds. Does nothing for a request that is not slow.
 pub fn failed(reason: &dyn fmt::Display) {
     in_watched(|watched| {
         if watched.is_slow() {
@@ -319,7 +326,8 @@ pub fn failed(reason: &dyn fmt::Display) {
     });
 }
 
-/// Records that the current request waits for a program, such as the owner of a lock. It is not logged as slow.
+/// Records that the current request waits for a program, such as the owner of a lock. It is not
+/// logged as slow.
 pub fn waits_for_program() {
     in_watched(Watched::leave_out);
 }

@@ -1,5 +1,5 @@
-//! A trait for all background tasks. It gives each of them a name, a status that can be listed, and an orderly end
-//! (following garage's `background::Worker`).
+//! A trait for all background tasks. It gives each of them a name, a status that can be listed, and
+//! an orderly end (following garage's `background::Worker`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,12 +26,13 @@ pub enum Next {
 pub trait Worker: Send + 'static {
     /// The name in logs, metrics and listings, for example `garbage-collector`.
     fn name(&self) -> &'static str;
-    /// Distinguishes workers with the same name, for example by their disk. It is appended to the name in listings.
+    /// Distinguishes workers with the same name, for example by their disk. It is appended to the
+    /// name in listings.
     fn instance(&self) -> Option<String> {
         None
     }
-    /// Does a limited amount of work. The worker has to log errors itself, and to choose the pause before the next
-    /// attempt.
+    /// Does a limited amount of work. The worker has to log errors itself, and to choose the pause
+    /// before the next attempt.
     fn step(&mut self) -> impl Future<Output = Next> + Send;
     /// One line of text for people: what the worker is doing, and its progress.
     fn status(&self) -> String;

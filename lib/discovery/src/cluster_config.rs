@@ -24,7 +24,8 @@ use types::{
 pub struct ClusterConfig {
     /// Addresses of the managers, host:port, or host:port#KEY in a protected cluster.
     pub mgmtd: Vec<String>,
-    /// Secret key of the client; everyone who can read this file can use the cluster like its owner.
+    /// Secret key of the client; everyone who can read this file can use the cluster like its
+    /// owner.
     pub key: ClientKey,
 }
 
@@ -93,7 +94,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Writes a cluster file with comments. Only its owner can read it. An existing file is replaced atomically.
+    /// Writes a cluster file with comments. Only its owner can read it. An existing file is
+    /// replaced atomically.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -106,8 +108,9 @@ impl ClusterConfig {
     }
 }
 
-/// Updates `mgmtd` in a cluster file or the file of a server, so that later processes find the managers (protocol AU24). `group` are their
-/// present addresses. The files of open clusters stay as they are, and so do those that this process may not change. Blocks.
+/// Updates `mgmtd` in a cluster file or the file of a server, so that later processes find the
+/// managers (protocol AU24). `group` are their present addresses. The files of open clusters stay
+/// as they are, and so do those that this process may not change. Blocks.
 pub fn follow_group(path: &Path, group: &[String]) {
     let edited = config::edit(path, |document| {
         let Some(list) = document.get_mut("mgmtd").and_then(|it| it.as_array_mut()) else {

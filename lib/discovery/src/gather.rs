@@ -1,13 +1,14 @@
-//! Batches the entries of all operations that go to one node at the same time into one request. An entry is a part of a
-//! read, or an update of one chunk on its way to the head or to a successor.
+//! Batches the entries of all operations that go to one node at the same time into one request. An
+//! entry is a part of a read, or an update of one chunk on its way to the head or to a successor.
 //!
-//! Batching adds no delay. The first entry starts a request, and all entries that arrive before it is sent go with it.
-//! While other requests to the node are under way, the new request first lets the tasks run that are ready, because
-//! they may add entries. So a single call is as fast as possible, and the more calls there are, the fewer requests
-//! each of them needs.
+//! Batching adds no delay. The first entry starts a request, and all entries that arrive before it
+//! is sent go with it. While other requests to the node are under way, the new request first lets
+//! the tasks run that are ready, because they may add entries. So a single call is as fast as
+//! possible, and the more calls there are, the fewer requests each of them needs.
 //!
-//! The number of entries and bytes in a batch is limited, because large entries gain nothing from sharing a request. All
-//! entries of a batch share its deadline, so an entry with a different deadline goes into another batch.
+//! The number of entries and bytes in a batch is limited, because large entries gain nothing from
+//! sharing a request. All entries of a batch share its deadline, so an entry with a different
+//! deadline goes into another batch.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,8 +30,8 @@ use types::{
     status::{Status, StatusCode},
 };
 
-/// Entries in one request at most. A storage node reads this many at a time, and a head accepts several such batches
-/// of updates.
+/// Entries in one request at most. A storage node reads this many at a time, and a head accepts
+/// several such batches of updates.
 pub const ENTRIES_MAX: usize = 64;
 /// Bytes in one request at most: as many entries of 4 KiB. A larger entry has a request of its own.
 pub const BYTES_MAX: usize = 256 << 10;
@@ -45,8 +46,8 @@ const DEADLINE_SLACK: Duration = Duration::from_millis(20);
 /// The numbers that identify what a slow request waits for: the node, and the chunk of a file.
 pub const NODE_AND_CHUNK: &[&str] = &["node", "inode", "chunk"];
 
-/// The position in the request of the entry that a result belongs to. Results either name their entries, or there is
-/// one for each entry, in order.
+/// The position in the request of the entry that a result belongs to. Results either name their
+/// entries, or there is one for each entry, in order.
 pub fn place(named: &[u16], index: usize) -> usize {
     if named.is_empty() {
         return index;
@@ -71,8 +72,8 @@ impl<T> Waiting<T> {
         Self(Mutex::new(senders.map(Some).collect()))
     }
 
-    /// Sends the result of an entry to the operation that waits for it, once. Ignores positions that the request does
-    /// not have.
+    /// Sends the result of an entry to the operation that waits for it, once. Ignores positions
+    /// that the request does not have.
     pub fn tell(&self, place: usize, answer: T) {
         let sender = self.0.lock().get_mut(place).and_then(Option::take);
         if let Some(sender) = sender {
@@ -94,8 +95,8 @@ impl<T> Waiting<T> {
         }
     }
 
-    /// Waits until no operation is left that still waits for a result. Then the call is ended, which makes the
-    /// transport check its connection. Only for the task that also calls `tell`.
+    /// Waits until no operation is left that still waits for a result. Then the call is ended,
+    /// which makes the transport check its connection. Only for the task that also calls `tell`.
     pub async fn given_up(&self) {
         poll_fn(|context| {
             let mut senders = self.0.lock();
@@ -228,8 +229,8 @@ impl<P: Entry> Gather<P> {
         self.0.get(&node).is_some_and(|lane| lane.under_way > 0)
     }
 
-    /// Takes the entries of the next request, which is under way until `end`. Also returns whether entries are left,
-    /// for which the caller starts another request.
+    /// Takes the entries of the next request, which is under way until `end`. Also returns whether
+    /// entries are left, for which the caller starts another request.
     pub fn take(&mut self, node: NodeId) -> (Vec<P>, bool) {
         let lane = self.0.entry(node).or_default();
         lane.under_way += 1;
@@ -378,7 +379,8 @@ mod tests {
         assert!(waiting.given_up().now_or_never().is_some());
         waiting.tell(9, 'x');
         assert_eq!(receivers.pop().unwrap().await, Ok('a'));
-        // When all results were sent, the call is about to end, and the connection need not be checked.
+        // When all results were sent, the call is about to end, and the connection need not be
+        // checked.
         let (sender, _receiver) = oneshot::channel();
         let waiting = Waiting::new(std::iter::once(sender));
         waiting.tell(0, 'b');

@@ -1,11 +1,12 @@
 //! How a process finds the servers of its cluster. Clients and servers need this.
 //!
-//! The cluster file names the managers ([`ClusterConfig`]). [`MgmtdClient`] finds the leading one. [`RoutingCache`] has
-//! the newest routing map, which names all other servers. [`Retries`] decides what to do after a failed request.
-//! [`gather`] joins what goes to one node at the same time.
+//! The cluster file names the managers ([`ClusterConfig`]). [`MgmtdClient`] finds the leading one.
+//! [`RoutingCache`] has the newest routing map, which names all other servers. [`Retries`] decides
+//! what to do after a failed request. [`gather`] joins what goes to one node at the same time.
 //!
-//! Invariant: a server that is dead, restarting or moved is a pause and not an error, until the deadline of the
-//! operation (protocol F3). `StatusCode::retry` decides which requests are repeated.
+//! Invariant: a server that is dead, restarting or moved is a pause and not an error, until the
+//! deadline of the operation (protocol F3). `StatusCode::retry` decides which requests are
+//! repeated.
 #![warn(missing_docs)]
 
 pub mod gather;

@@ -1,9 +1,9 @@
 //! Requests to the manager group: finds the leader and keeps using it.
 //!
-//! The client knows the members from its configuration and from the routing maps. So a process keeps working after all
-//! managers of its configuration have been replaced. A member that is not the leader returns the address of the leader
-//! if it knows it. If a member does not answer, the client asks the next one. It retries only after failures that
-//! another member may not have.
+//! The client knows the members from its configuration and from the routing maps. So a process
+//! keeps working after all managers of its configuration have been replaced. A member that is not
+//! the leader returns the address of the leader if it knows it. If a member does not answer, the
+//! client asks the next one. It retries only after failures that another member may not have.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +37,8 @@ use types::{
 
 use crate::{cluster_config::ClusterConfig, metrics, session_clock::SessionClock};
 
-/// How long a server that does not accept the key of this process may take to get the newest list of keys.
+/// How long a server that does not accept the key of this process may take to get the newest list
+/// of keys.
 pub(crate) const LISTED_LIMIT: Duration = Duration::from_secs(3);
 /// Another member is asked after this long without an answer.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
@@ -74,7 +75,8 @@ struct Choice {
 }
 
 impl MgmtdClient {
-    /// A client with an endpoint of its own, for a process that only talks to the managers of a cluster file.
+    /// A client with an endpoint of its own, for a process that only talks to the managers of a
+    /// cluster file.
     ///
     /// # Errors
     /// When the key of the file cannot be used.
@@ -102,7 +104,8 @@ impl MgmtdClient {
         Self(Arc::new(choice), endpoint)
     }
 
-    /// The same client with connections of its own, whose tasks run on the thread that makes the calls (protocol M10).
+    /// The same client with connections of its own, whose tasks run on the thread that makes the
+    /// calls (protocol M10).
     #[must_use]
     pub fn for_heartbeats(&self) -> Self {
         Self(self.0.clone(), self.1.for_heartbeats())
@@ -113,7 +116,8 @@ impl MgmtdClient {
         &self.0.session
     }
 
-    /// A receiver of each list of those who may connect that this server gets. The first one is empty.
+    /// A receiver of each list of those who may connect that this server gets. The first one is
+    /// empty.
     pub fn principal_lists(&self) -> watch::Receiver<Arc<PrincipalList>> {
         self.0.list.subscribe()
     }
@@ -122,13 +126,15 @@ impl MgmtdClient {
         self.0.list.send_replace(Arc::new(list));
     }
 
-    /// Notes which cluster this process belongs to. It does not connect to servers of other clusters from now on.
+    /// Notes which cluster this process belongs to. It does not connect to servers of other
+    /// clusters from now on.
     pub fn join_cluster(&self, cluster: ClusterId) {
         self.1.join_cluster(cluster);
     }
 
-    /// Closes the connections to servers that have failed or left between two maps. With RDMA or shared memory, a server
-    /// reaches the buffers of its clients for as long as it is connected, and its key may have been removed (protocol AU4).
+    /// Closes the connections to servers that have failed or left between two maps. With RDMA or
+    /// shared memory, a server reaches the buffers of its clients for as long as it is connected,
+    /// and its key may have been removed (protocol AU4).
     pub(crate) fn disconnect_lost(&self, before: &RoutingInfo, after: &RoutingInfo) {
         let is_alive = |node: &&Node| node.status == NodeStatus::Alive;
         for node in before.nodes.values().filter(is_alive) {
@@ -148,8 +154,9 @@ impl MgmtdClient {
         }
     }
 
-    /// Sets the current managers. The managers of the configuration are asked after these, because they may be
-    /// available when the current ones are not. A manager that was removed is not asked any more, because its key may be stolen.
+    /// Sets the current managers. The managers of the configuration are asked after these, because
+    /// they may be available when the current ones are not. A manager that was removed is not asked
+    /// any more, because its key may be stolen.
     pub fn learn_managers(&self, mut addresses: Vec<String>) {
         let mut choice = self.0.choice.lock();
         addresses.retain(|address| choice.is_usable(address));
@@ -213,7 +220,8 @@ impl MgmtdClient {
         EncodedRequest::decode_response::<M>(&response)
     }
 
-    /// The future is boxed, so that its code is compiled once here and not for each type of request.
+    /// The future is boxed, so that its code is compiled once here and not for each type of
+    /// request.
     fn call_encoded<'a>(
         &'a self,
         request: &'a EncodedRequest,
@@ -295,8 +303,8 @@ impl Choice {
         key_of(address).is_some_and(|key| self.seen.contains(&key) && !is_present(key))
     }
 
-    /// A process that knows the keys of the managers ignores addresses without one. They are from the time before the
-    /// managers had keys.
+    /// A process that knows the keys of the managers ignores addresses without one. They are from
+    /// the time before the managers had keys.
     fn is_usable(&self, address: &str) -> bool {
         has_key(address) || !self.configured.iter().any(|known| has_key(known))
     }
@@ -319,8 +327,8 @@ impl ManagerChoice {
         })
     }
 
-    /// Decides from a failure of `address` which member to ask next. Returns true if the member has named another
-    /// leader.
+    /// Decides from a failure of `address` which member to ask next. Returns true if the member has
+    /// named another leader.
     fn learn(&self, address: &str, status: &Status) -> bool {
         let mut choice = self.choice.lock();
         let count = choice.members.len().max(1);

@@ -1,4 +1,5 @@
-//! Keeps the list of those who may connect to this server current, by a long poll at the manager (protocol section 15).
+//! Keeps the list of those who may connect to this server current, by a long poll at the manager
+//! (protocol section 15).
 
 use std::{pin::pin, time::Duration};
 
@@ -20,16 +21,19 @@ use types::{
 
 use crate::mgmtd::MgmtdClient;
 
-/// How long a poll waits at the manager for a newer list. A server that does not confirm a removal gets no new lease. So it
-/// must find out before its lease ends that the manager of its poll does not respond.
+/// How long a poll waits at the manager for a newer list. A server that does not confirm a removal
+/// gets no new lease. So it must find out before its lease ends that the manager of its poll does
+/// not respond.
 const POLL: Duration = Duration::from_millis(1000);
 /// A manager that takes this much longer to answer does not respond.
 const POLL_MARGIN: Duration = Duration::from_millis(300);
 
-/// After this many refusals without an answer in between, a server believes that its key was removed. One manager with an old list could cause fewer.
+/// After this many refusals without an answer in between, a server believes that its key was
+/// removed. One manager with an old list could cause fewer.
 const REFUSALS_MAX: u32 = 4;
 
-/// Starts to follow the list of those who may connect to this server, until shutdown. An open cluster may get a list later.
+/// Starts to follow the list of those who may connect to this server, until shutdown. An open
+/// cluster may get a list later.
 pub fn follow_principals(
     env: &Env,
     endpoint: &Endpoint,

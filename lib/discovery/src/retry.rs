@@ -1,9 +1,10 @@
-//! Decides for all operations what the client does after a failed attempt: wait and retry, or give up.
+//! Decides for all operations what the client does after a failed attempt: wait and retry, or give
+//! up.
 //!
-//! When a newer map may help, the client waits for one for up to `REFRESH_WAIT` and then repeats the request even
-//! without it. A server that cannot be reached is tried again sooner, because it may only be restarting. Pauses between
-//! attempts double from `PAUSE_MIN` to `PAUSE_MAX`. The time spent waiting for a map counts as a pause, so a fail-over
-//! is followed at once.
+//! When a newer map may help, the client waits for one for up to `REFRESH_WAIT` and then repeats
+//! the request even without it. A server that cannot be reached is tried again sooner, because it
+//! may only be restarting. Pauses between attempts double from `PAUSE_MIN` to `PAUSE_MAX`. The time
+//! spent waiting for a map counts as a pause, so a fail-over is followed at once.
 //!
 //! This module never decides whether an update ran. The reply says this (`types::status::Outcome`).
 
@@ -50,10 +51,11 @@ pub(crate) fn next(code: StatusCode) -> Next {
     }
 }
 
-/// What to do when an update failed and may have run. Only a retry with the same tag shows whether it ran.
+/// What to do when an update failed and may have run. Only a retry with the same tag shows whether
+/// it ran.
 ///
-/// If a disk further down the chain is full, such an attempt fails with `NoSpace`. For this code the client gives up,
-/// which is right only if the update was refused.
+/// If a disk further down the chain is full, such an attempt fails with `NoSpace`. For this code
+/// the client gives up, which is right only if the update was refused.
 fn next_when_unknown(code: StatusCode) -> Next {
     match next(code) {
         Next::GiveUp if cause(code) == Cause::Request => Next::Refresh,
@@ -81,7 +83,8 @@ enum Cause {
     Silence,
     /// The replica itself, or the connection to it.
     Replica,
-    /// The chain as the client or the replica knows it: every replica would answer this, or more than one is needed.
+    /// The chain as the client or the replica knows it: every replica would answer this, or more
+    /// than one is needed.
     Chain,
     /// The request itself.
     Request,
@@ -182,7 +185,8 @@ impl<'a> Retries<'a> {
         self.state
     }
 
-    /// When the next attempt ends at the latest, so that another server is tried when this one hangs.
+    /// When the next attempt ends at the latest, so that another server is tried when this one
+    /// hangs.
     pub fn attempt_deadline(&self, limit: Duration) -> Instant {
         (self.env.now() + limit).min(self.state.deadline)
     }
@@ -234,7 +238,8 @@ impl<'a> Retries<'a> {
         let earliest = self.env.now() + pause;
         match next {
             Next::Refresh if is_cured_by_newer_map(&status, used) => {
-                // A server that cannot be reached may come back at any moment. One that refuses waits for a map itself.
+                // A server that cannot be reached may come back at any moment. One that refuses
+                // waits for a map itself.
                 let longest = match status.code {
                     StatusCode::Unreachable => pause,
                     _ => REFRESH_WAIT,
@@ -285,7 +290,8 @@ impl<'a> Retries<'a> {
     }
 }
 
-/// False when the peer's map is older than the one that the client used. Then the peer has to get a newer map.
+/// False when the peer's map is older than the one that the client used. Then the peer has to get a
+/// newer map.
 fn is_cured_by_newer_map(status: &Status, used: RoutingVersion) -> bool {
     match status.detail {
         Detail::Routing(theirs) => theirs >= used,
@@ -421,7 +427,8 @@ mod tests {
         assert!(asked.eq(&expected), "{expected:?}");
     }
 
-    /// A part of the update was refused with such a code, for example by a full disk; the rest may have run.
+    /// A part of the update was refused with such a code, for example by a full disk; the rest may
+    /// have run.
     #[test]
     fn an_update_that_may_have_run_is_repeated_whatever_refused_a_part_of_it() {
         let repeated = StatusCode::ALL.iter().filter(|code| {

@@ -1,8 +1,8 @@
 //! The newest routing map that this process knows, kept current by a long poll at the manager.
 //!
-//! Invariant: the map never goes back to an older version (protocol M5). Any part of the process may offer a map, and
-//! only a newer one is accepted. The manager answers with the changes since the known version, or with the whole map if
-//! that version is too old.
+//! Invariant: the map never goes back to an older version (protocol M5). Any part of the process
+//! may offer a map, and only a newer one is accepted. The manager answers with the changes since
+//! the known version, or with the whole map if that version is too old.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -31,7 +31,8 @@ use crate::mgmtd::MgmtdClient;
 const POLL: Duration = Duration::from_secs(20);
 /// A manager that takes this much longer to answer a poll does not respond.
 const POLL_MARGIN: Duration = Duration::from_secs(2);
-/// Callers that fail at about the same time send one request in this period. The watch brings the maps in between.
+/// Callers that fail at about the same time send one request in this period. The watch brings the
+/// maps in between.
 const ASK_PAUSE: Duration = Duration::from_millis(100);
 /// Most attempts end sooner than this, so their chains are not watched.
 const SOON: Duration = Duration::from_millis(50);
@@ -50,7 +51,8 @@ struct MapWatch {
     env: Env,
     mgmtd: Option<MgmtdClient>,
     map: watch::Sender<Arc<RoutingInfo>>,
-    /// When the last answered request was sent. Locked during a request, so that many callers send only one.
+    /// When the last answered request was sent. Locked during a request, so that many callers send
+    /// only one.
     asking: tokio::sync::Mutex<Option<Instant>>,
     follower: Option<Follower>,
     /// Why the managers have refused the last poll.
@@ -62,7 +64,8 @@ struct MapWatch {
 struct Follower {
     node: NodeId,
     cluster: Option<ClusterId>,
-    /// The digest of the newest one of that and of its later maps. It takes a millisecond for a large map, so it is kept.
+    /// The digest of the newest one of that and of its later maps. It takes a millisecond for a
+    /// large map, so it is kept.
     newest: Mutex<MapDigest>,
 }
 
@@ -82,7 +85,8 @@ impl RoutingCache {
         Self::build(env, Some(mgmtd), None)
     }
 
-    /// Like `new`, for a storage node. It gets only maps that descend from `stored`, and later from its newest one (protocol RM2).
+    /// Like `new`, for a storage node. It gets only maps that descend from `stored`, and later from
+    /// its newest one (protocol RM2).
     pub fn of_storage_node(
         env: &Env,
         mgmtd: MgmtdClient,
@@ -170,7 +174,8 @@ impl RoutingCache {
         }
     }
 
-    /// Asks for a map newer than `newer_than` and waits for it until `deadline`. Returns the newest map.
+    /// Asks for a map newer than `newer_than` and waits for it until `deadline`. Returns the newest
+    /// map.
     pub async fn refresh(&self, newer_than: RoutingVersion, deadline: Instant) -> Arc<RoutingInfo> {
         let mut maps = self.subscribe();
         if maps.borrow_and_update().version > newer_than {
@@ -187,9 +192,10 @@ impl RoutingCache {
         self.current()
     }
 
-    /// Waits until `holds` returns false for the newest map, which means that the current attempt cannot succeed any
-    /// more. Returns a status that makes the caller start again with the newer map. So no attempt keeps waiting for a
-    /// node that has left its chain, for example because it hangs.
+    /// Waits until `holds` returns false for the newest map, which means that the current attempt
+    /// cannot succeed any more. Returns a status that makes the caller start again with the newer
+    /// map. So no attempt keeps waiting for a node that has left its chain, for example because it
+    /// hangs.
     pub async fn moved(&self, holds: impl Fn(&RoutingInfo) -> bool) -> Status {
         let env = &self.0.env;
         env.sleep(SOON).await;
@@ -226,7 +232,8 @@ impl RoutingCache {
         env.sleep_until(deadline).await;
     }
 
-    /// Requests the map once. The manager answers when it has a newer one, at the latest after `wait`.
+    /// Requests the map once. The manager answers when it has a newer one, at the latest after
+    /// `wait`.
     async fn ask(
         &self,
         mgmtd: &MgmtdClient,
@@ -257,7 +264,8 @@ impl RoutingCache {
                 .call_within::<FollowRouting>(&request, deadline, attempt)
                 .await
         };
-        // If a newer map has arrived meanwhile, the answer may not apply to it. Then the next request gets the changes.
+        // If a newer map has arrived meanwhile, the answer may not apply to it. Then the next
+        // request gets the changes.
         self.learn(trace::untraced(pin!(asked)).await?);
         Ok(())
     }

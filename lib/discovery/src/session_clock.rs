@@ -1,8 +1,9 @@
-//! Whether this client still has its locks. The metadata servers release the locks of a client that has not renewed its
-//! session with the manager for some time (protocol M7). A client that was cut off must stop to rely on them earlier,
-//! without an answer from any server.
+//! Whether this client still has its locks. The metadata servers release the locks of a client that
+//! has not renewed its session with the manager for some time (protocol M7). A client that was cut
+//! off must stop to rely on them earlier, without an answer from any server.
 //!
-//! All times are those of `Env::now_with_suspends`, because the servers go on while the machine of the client is suspended.
+//! All times are those of `Env::now_with_suspends`, because the servers go on while the machine of
+//! the client is suspended.
 
 use common::{env::Instant, sync::Mutex};
 use types::session::CLIENT_GONE_AFTER;
@@ -30,8 +31,8 @@ impl Renewals {
 }
 
 impl SessionClock {
-    /// Continues the session of another process, which has renewed it at this time. `None` if that was before the first time
-    /// that this process can express.
+    /// Continues the session of another process, which has renewed it at this time. `None` if that
+    /// was before the first time that this process can express.
     pub fn resume(&self, renewed: Option<Instant>, losses: u64) {
         let mut state = self.0.lock();
         state.losses = losses + u64::from(renewed.is_none());
@@ -45,8 +46,8 @@ impl SessionClock {
         state.renewed = state.renewed.max(Some(sent));
     }
 
-    /// How many times the locks of this client may have been released. What was locked when this number was smaller is
-    /// not locked any more.
+    /// How many times the locks of this client may have been released. What was locked when this
+    /// number was smaller is not locked any more.
     pub fn losses(&self, now: Instant) -> u64 {
         let state = self.0.lock();
         state.losses + u64::from(state.has_ended(now))

@@ -1,8 +1,10 @@
-//! Computes the shards of a stripe from each other (protocol EC3). Only this crate knows the library for it.
+//! Computes the shards of a stripe from each other (protocol EC3). Only this crate knows the
+//! library for it.
 //!
-//! The code is systematic Reed-Solomon over GF(2^8) with the polynomial 0x11d. Its matrix is the Vandermonde matrix `V[r][c] = r^c`
-//! times the inverse of its top square (Plank and Ding: Note: Correction to the 1997 tutorial on Reed-Solomon coding, 2005). Each byte
-//! depends only on the bytes at the same offset, so all functions also work on a range of the shards.
+//! The code is systematic Reed-Solomon over GF(2^8) with the polynomial 0x11d. Its matrix is the
+//! Vandermonde matrix `V[r][c] = r^c` times the inverse of its top square (Plank and Ding: Note:
+//! Correction to the 1997 tutorial on Reed-Solomon coding, 2005). Each byte depends only on the
+//! bytes at the same offset, so all functions also work on a range of the shards.
 
 use std::sync::OnceLock;
 
@@ -47,7 +49,8 @@ fn coder(code: Code) -> Result<&'static Coder, CodeError> {
         .ok_or(CodeError::Shape)
 }
 
-/// Fills the parity shards. All shards have the same length. Afterwards, data is decoded from each parity shard once, and compared.
+/// Fills the parity shards. All shards have the same length. Afterwards, data is decoded from each
+/// parity shard once, and compared.
 ///
 /// # Errors
 /// `Inconsistent` if the processor, the memory or the library has made a mistake.
@@ -68,7 +71,8 @@ pub fn encode(code: Code, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Result<()
     Ok(())
 }
 
-/// Computes the shard number `wanted` into `out`. `shards` has the data shards and then the parity shards, each as long as `out`.
+/// Computes the shard number `wanted` into `out`. `shards` has the data shards and then the parity
+/// shards, each as long as `out`.
 ///
 /// # Errors
 /// `Inconsistent` if there are more shards than necessary, and they do not all agree.
@@ -109,8 +113,8 @@ fn compare(
         .ok_or(CodeError::Inconsistent)
 }
 
-/// How many bytes of a shard are stored: all but the blocks of zeros at its end (protocol EC2). So a shard that is rebuilt has the
-/// length and the checksum that it had.
+/// How many bytes of a shard are stored: all but the blocks of zeros at its end (protocol EC2). So
+/// a shard that is rebuilt has the length and the checksum that it had.
 pub fn stored_length(shard: &[u8]) -> usize {
     let last = shard
         .chunks(BLOCK as usize)
@@ -154,7 +158,8 @@ mod tests {
         (2..=DATA_MAX).flat_map(|data| (1..=PARITY_MAX).map(move |parity| Code { data, parity }))
     }
 
-    /// The vector of docs/internals/format/layout.md. Backblaze has published it for the same matrix.
+    /// The vector of docs/internals/format/layout.md. Backblaze has published it for the same
+    /// matrix.
     #[test]
     fn the_parity_has_the_golden_bytes() {
         let data = [b"ABCD", b"EFGH", b"IJKL", b"MNOP"].map(|it| it.to_vec());

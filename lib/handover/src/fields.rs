@@ -1,4 +1,5 @@
-//! The values of a record that change in place. A record has two of them, and each changes with one store to memory.
+//! The values of a record that change in place. A record has two of them, and each changes with one
+//! store to memory.
 
 use std::marker::PhantomData;
 

@@ -1,5 +1,5 @@
-//! Descriptors of single things, for example of the connections of programs. Each set has a number, which belongs into the
-//! record of the thing.
+//! Descriptors of single things, for example of the connections of programs. Each set has a number,
+//! which belongs into the record of the thing.
 
 use std::{
     collections::BTreeMap,

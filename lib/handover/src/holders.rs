@@ -1,4 +1,5 @@
-//! Holders in several containers that copy each other, so that a mount outlives each of them (protocol KU14 to KU17).
+//! Holders in several containers that copy each other, so that a mount outlives each of them
+//! (protocol KU14 to KU17).
 //!
 //! They share a directory that only root can enter:
 //!
@@ -8,9 +9,10 @@
 //! publishing   locked while a directory of the mount is bound elsewhere, or exclusively while the mount is replaced
 //! ```
 //!
-//! Only the leader connects to others. A holder that is connected to first sends its copy. A new leader uses the newest of these, and then
-//! sends its own copy and each change. A holder talks to one leader at a time, so it has taken all changes of the previous one before it
-//! answers the next.
+//! Only the leader connects to others. A holder that is connected to first sends its copy. A new
+//! leader uses the newest of these, and then sends its own copy and each change. A holder talks to
+//! one leader at a time, so it has taken all changes of the previous one before it answers the
+//! next.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -224,7 +226,8 @@ impl Holders {
         Ok(Self(member))
     }
 
-    /// This holder as the one to which a leader passes the lock. If it leads itself, the lock becomes free.
+    /// This holder as the one to which a leader passes the lock. If it leads itself, the lock
+    /// becomes free.
     pub fn own(&self) -> Successor {
         Successor(self.0.name.clone())
     }
@@ -258,7 +261,8 @@ impl Holders {
         }))
     }
 
-    /// Keeps the mount from being replaced until the file is closed. `None` while it is being replaced.
+    /// Keeps the mount from being replaced until the file is closed. `None` while it is being
+    /// replaced.
     ///
     /// # Errors
     /// When the directory cannot be used.
@@ -266,7 +270,8 @@ impl Holders {
         self.0.try_lock(PUBLISHING, File::try_lock_shared)
     }
 
-    /// The opposite: nothing is published until the file is closed. `None` while something is being published.
+    /// The opposite: nothing is published until the file is closed. `None` while something is being
+    /// published.
     ///
     /// # Errors
     /// When the directory cannot be used.
@@ -323,7 +328,8 @@ impl Lead {
             .map_or(Ok(()), Err)
     }
 
-    /// Lets the other holders copy this one, also those that come later. Calls `wished` when one wants the lock. Blocks.
+    /// Lets the other holders copy this one, also those that come later. Calls `wished` when one
+    /// wants the lock. Blocks.
     ///
     /// # Errors
     /// When the directory cannot be used, or the system refuses a thread.
@@ -382,7 +388,8 @@ impl Drop for Lead {
     }
 }
 
-/// Ends a mount that nothing serves, although processes may still have its descriptors. Programs that use it get errors.
+/// Ends a mount that nothing serves, although processes may still have its descriptors. Programs
+/// that use it get errors.
 ///
 /// # Errors
 /// When nothing is mounted at `point`.

@@ -1,7 +1,8 @@
 //! The descriptors in a holder, and their way to the holders that copy it (protocol HD1, KU14).
 //!
-//! Invariant: what a serving process has sent is never only in its holder. A message stays in the socket until the other holders have it
-//! in theirs, and they keep that socket open too. So the next holder finds each message in its copy or in the socket, or in both.
+//! Invariant: what a serving process has sent is never only in its holder. A message stays in the
+//! socket until the other holders have it in theirs, and they keep that socket open too. So the
+//! next holder finds each message in its copy or in the socket, or in both.
 
 use std::{collections::BTreeMap, ffi::OsString, io, os::fd::OwnedFd, sync::Arc};
 
@@ -121,7 +122,8 @@ impl Kept {
         }
     }
 
-    /// Notes a new serving process, and then sends it all descriptors. It does nothing before it has them.
+    /// Notes a new serving process, and then sends it all descriptors. It does nothing before it
+    /// has them.
     ///
     /// # Errors
     /// When the process has ended.
@@ -137,7 +139,8 @@ impl Kept {
         channel.hand_over(&self.state().copy.descriptors)
     }
 
-    /// Keeps what a serving process sends, until its socket is closed or has stopped receiving. Calls `ready` when it begins to serve.
+    /// Keeps what a serving process sends, until its socket is closed or has stopped receiving.
+    /// Calls `ready` when it begins to serve.
     pub fn relay(&self, channel: &Channel, ready: impl Fn()) {
         loop {
             match channel.receive_with(RecvFlags::PEEK) {
@@ -162,7 +165,8 @@ impl Kept {
         }
     }
 
-    /// Kills the serving process of an earlier holder if it still runs, and takes what it has sent. Blocks.
+    /// Kills the serving process of an earlier holder if it still runs, and takes what it has sent.
+    /// Blocks.
     ///
     /// # Errors
     /// When this process has no descriptor left.

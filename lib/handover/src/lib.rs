@@ -1,13 +1,15 @@
 //! What a process leaves to the next process.
 //!
-//! The process of a mount can die while programs use it. Another process holds the descriptors of the mount ([`store`]),
-//! starts the next process, and passes them on. Everything else that the next process must know lies in memory that both can map:
-//! [`Handover`]. The process keeps it up to date all the time, because it does not know when it dies.
+//! The process of a mount can die while programs use it. Another process holds the descriptors of
+//! the mount ([`store`]), starts the next process, and passes them on. Everything else that the
+//! next process must know lies in memory that both can map: [`Handover`]. The process keeps it up
+//! to date all the time, because it does not know when it dies.
 //!
-//! The memory has records. Each is complete before it becomes valid, so the next process never finds half of one. Only one
-//! process uses the memory at a time.
+//! The memory has records. Each is complete before it becomes valid, so the next process never
+//! finds half of one. Only one process uses the memory at a time.
 //!
-//! Where all processes of a container can end together, holders in several containers copy each other ([`holders`]).
+//! Where all processes of a container can end together, holders in several containers copy each
+//! other ([`holders`]).
 
 mod fields;
 mod held;

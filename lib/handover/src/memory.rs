@@ -5,8 +5,9 @@
 //! block 1...   size of its records, then records of this size
 //! ```
 //!
-//! Invariant: a record is valid if and only if its state says so. The state is the last thing that is written when a record
-//! is made, and the first when it is removed. The process can be killed between any two instructions.
+//! Invariant: a record is valid if and only if its state says so. The state is the last thing that
+//! is written when a record is made, and the first when it is removed. The process can be killed
+//! between any two instructions.
 
 use std::{
     io,
@@ -28,8 +29,8 @@ use rustix::{
 
 /// The size of the file. Only the parts that were used have memory.
 const BYTES: usize = BLOCK * 3000;
-/// The unit in which the file is divided. The largest record fills one, and has room for a request of the kernel with 1 MiB
-/// of data.
+/// The unit in which the file is divided. The largest record fills one, and has room for a request
+/// of the kernel with 1 MiB of data.
 const BLOCK: usize = 1280 << 10;
 /// The part of a block before its first record.
 const HEAD: usize = 128;
@@ -118,7 +119,8 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Takes over the memory of another process, which must not run any more. Also returns the valid records.
+    /// Takes over the memory of another process, which must not run any more. Also returns the
+    /// valid records.
     ///
     /// # Errors
     /// When this is not such memory, or has another format.
@@ -259,8 +261,8 @@ impl Memory {
     fn write(&self, slot: Slot, bytes: &[u8]) {
         assert!(CONTENT + bytes.len() <= bytes_of(slot.size));
         let target = self.map.base().as_ptr();
-        // SAFETY: the bytes lie inside of the record, which is inside of the mapping. The caller has taken the place, so
-        // nothing else refers to it.
+        // SAFETY: the bytes lie inside of the record, which is inside of the mapping. The caller
+        // has taken the place, so nothing else refers to it.
         unsafe {
             let target = target.add(slot.at + CONTENT);
             ptr::copy_nonoverlapping(bytes.as_ptr(), target, bytes.len());
@@ -304,8 +306,8 @@ impl Memory {
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         let length = length.min(bytes_of(slot.size) - CONTENT);
         let mut content = vec![0; length];
-        // SAFETY: as in `write`, and nothing changes the content of a valid record except its `Area`, which the caller has
-        // or is about to make.
+        // SAFETY: as in `write`, and nothing changes the content of a valid record except its
+        // `Area`, which the caller has or is about to make.
         unsafe {
             let source = self.map.base().as_ptr().add(slot.at + CONTENT);
             ptr::copy_nonoverlapping(source, content.as_mut_ptr(), length);
@@ -346,7 +348,8 @@ impl Area {
             memory: memory.clone(),
             slot,
         };
-        // The kernel could not write a request to missing pages if the process was killed at that moment.
+        // The kernel could not write a request to missing pages if the process was killed at that
+        // moment.
         for byte in area.iter_mut().skip(16).step_by(PAGE) {
             // SAFETY: the pointer comes from a reference.
             unsafe { ptr::write_volatile(byte, 0) };
@@ -365,7 +368,8 @@ impl Deref for Area {
 
     fn deref(&self) -> &[u8] {
         let start = self.memory.map.base().as_ptr();
-        // SAFETY: the area is inside of the mapping and completely initialized. Only its owner refers to it.
+        // SAFETY: the area is inside of the mapping and completely initialized. Only its owner
+        // refers to it.
         unsafe { slice::from_raw_parts(start.add(self.slot.at + CONTENT), self.length()) }
     }
 }

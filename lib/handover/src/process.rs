@@ -15,8 +15,8 @@ use rustix::{
 /// How often a holder looks whether a process has ended that it has killed.
 const KILL_TIME: Duration = Duration::from_millis(1);
 
-/// Whether a process was killed, although some of its threads cannot end: they wait in the kernel for requests that only a
-/// next process can answer.
+/// Whether a process was killed, although some of its threads cannot end: they wait in the kernel
+/// for requests that only a next process can answer.
 pub fn is_dying(pid: u32) -> bool {
     let state = |path: String| -> Option<char> {
         let stat = fs::read_to_string(path).ok()?;
@@ -34,9 +34,11 @@ pub fn is_dying(pid: u32) -> bool {
     states.all(|state| matches!(state, 'Z' | 'X' | 'D'))
 }
 
-/// Kills the process of a pidfd, and waits until it is dead or dying. One in another PID namespace must end by itself, and completely.
+/// Kills the process of a pidfd, and waits until it is dead or dying. One in another PID namespace
+/// must end by itself, and completely.
 pub(crate) fn kill(process: &OwnedFd) {
-    // If this fails, it has ended, or it is in another namespace and has got the signal from the end of its holder.
+    // If this fails, it has ended, or it is in another namespace and has got the signal from the
+    // end of its holder.
     let _sent = pidfd_send_signal(process, Signal::KILL).is_ok();
     let has_ended = || {
         let mut watched = [PollFd::new(process, PollFlags::IN)];

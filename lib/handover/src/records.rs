@@ -27,8 +27,8 @@ use crate::{
     store::{Channel, Descriptors},
 };
 
-/// The version of all records. **Raise it with each change of a type that a record contains.** The next process with another
-/// format cannot take over.
+/// The version of all records. **Raise it with each change of a type that a record contains.** The
+/// next process with another format cannot take over.
 pub const FORMAT: u64 = 9;
 
 /// What a record is about.
@@ -102,11 +102,13 @@ pub enum Counter {
     RingLink,
     /// The last failure to write data.
     Failure,
-    /// When the last request for leases was sent that got an answer, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// When the last request for leases was sent that got an answer, in nanoseconds of
+    /// `CLOCK_MONOTONIC`.
     Polled,
     /// When that request has arrived, in nanoseconds since 1970 on the clock of its server.
     Heard,
-    /// When the first interruption of the client began whose old data may still be unsent, on that clock. 0 if there is none.
+    /// When the first interruption of the client began whose old data may still be unsent, on that
+    /// clock. 0 if there is none.
     CutSince,
 }
 
@@ -118,7 +120,8 @@ pub struct Location {
     length: u64,
 }
 
-/// The memory of a process and the next process. Cheap to clone. By default there is no next process, and nothing is kept.
+/// The memory of a process and the next process. Cheap to clone. By default there is no next
+/// process, and nothing is kept.
 #[derive(Clone, Debug, Default)]
 pub struct Handover(Option<Arc<Shared>>);
 
@@ -163,7 +166,8 @@ impl Handover {
         Ok(Self::with(Memory::create(FORMAT)?, Vec::new(), Vec::new()))
     }
 
-    /// Takes over the memory of a process that does not run any more, and its buffers with their numbers.
+    /// Takes over the memory of a process that does not run any more, and its buffers with their
+    /// numbers.
     ///
     /// # Errors
     /// When the previous process has used another [`FORMAT`].
@@ -208,7 +212,8 @@ impl Handover {
         held.map(|held| held.hold(descriptors)).unwrap_or_default()
     }
 
-    /// The descriptors that the previous process has left under a number. Each set is returned once.
+    /// The descriptors that the previous process has left under a number. Each set is returned
+    /// once.
     pub fn take_held(&self, number: u64) -> Option<(Vec<OwnedFd>, Held)> {
         self.0.as_ref()?.held.get()?.take(number)
     }
@@ -241,8 +246,8 @@ impl Handover {
         self.keep_instead(kind, content, &HandoverRecord::default())
     }
 
-    /// Keeps a record that replaces another one of this process, which the caller drops afterwards. The next process finds one of
-    /// them.
+    /// Keeps a record that replaces another one of this process, which the caller drops afterwards.
+    /// The next process finds one of them.
     pub fn keep_instead(
         &self,
         kind: Kind,
@@ -314,8 +319,8 @@ impl Handover {
         Area::new(&shared.memory, shared.label(Kind::Landing, 0), length)
     }
 
-    /// The records of the previous process of a kind, in the order in which they were made. Each is returned once. Those that
-    /// cannot be read are left out, and an error is logged.
+    /// The records of the previous process of a kind, in the order in which they were made. Each is
+    /// returned once. Those that cannot be read are left out, and an error is logged.
     pub fn found<T: DeserializeOwned>(&self, kind: Kind) -> Vec<Found<T>> {
         let found = self.found_bytes(kind).into_iter();
         let found = found.filter_map(|found| match postcard::from_bytes(&found.content) {
@@ -358,7 +363,8 @@ impl Handover {
         records
     }
 
-    /// Notes where the buffers of this process lie. Returns their number, by which the next process knows them.
+    /// Notes where the buffers of this process lie. Returns their number, by which the next process
+    /// knows them.
     pub fn set_buffers(&self, pool: &BufPool) -> Option<u64> {
         let (shared, memory) = (self.0.as_ref()?, pool.memory()?);
         let number = shared.memory.counter(Counter::Buffers as usize);
@@ -413,7 +419,8 @@ impl Handover {
         }
     }
 
-    /// Copies bytes of the previous process into a new buffer: the first `length` ones of the place.
+    /// Copies bytes of the previous process into a new buffer: the first `length` ones of the
+    /// place.
     ///
     /// # Errors
     /// When its buffers are not here.
@@ -609,7 +616,8 @@ mod tests {
         let mut handover = Handover::create().unwrap();
         let file = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
         for round in 0..20_u64 {
-            // SAFETY: the child uses only memory of its own and the records, which its parent does not touch meanwhile.
+            // SAFETY: the child uses only memory of its own and the records, which its parent does
+            // not touch meanwhile.
             let child = unsafe { libc::fork() };
             if child == 0 {
                 change_for_ever(&handover);

@@ -1,8 +1,9 @@
-//! Descriptors that a process leaves to the next process. A third process, the holder, keeps them meanwhile.
+//! Descriptors that a process leaves to the next process. A third process, the holder, keeps them
+//! meanwhile.
 //!
-//! A mount ends when the last descriptor of its device is closed, and the memory of a `Handover` as well. So the process
-//! sends its descriptors to the holder over a socket, each set under a name. The holder sends all of them to the next process
-//! before anything else.
+//! A mount ends when the last descriptor of its device is closed, and the memory of a `Handover` as
+//! well. So the process sends its descriptors to the holder over a socket, each set under a name.
+//! The holder sends all of them to the next process before anything else.
 //!
 //! Holders of different releases talk to each other, so a message never changes its meaning.
 

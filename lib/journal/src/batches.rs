@@ -1,4 +1,5 @@
-//! Reads the framing of a journal of fjall 3.1.13 (`journal/entry.rs` there). fjall verifies the keys and values itself.
+//! Reads the framing of a journal of fjall 3.1.13 (`journal/entry.rs` there). fjall verifies the
+//! keys and values itself.
 //!
 //! ```text
 //! batch  = start item... end                                   numbers are little-endian

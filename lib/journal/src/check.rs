@@ -1,4 +1,5 @@
-//! Decides whether the journals have everything that was synced. A database that is refused keeps its journals as they were.
+//! Decides whether the journals have everything that was synced. A database that is refused keeps
+//! its journals as they were.
 
 #[cfg(test)]
 mod tests;
@@ -54,8 +55,9 @@ pub struct Checked {
     synced: u64,
     /// The version of the last batch in the journals.
     last: Option<u64>,
-    /// The only journal and its content, if not even its first batch can be read. Only the tables tell whether that batch was synced, and
-    /// fjall empties the journal when it opens them. So it is put back unless the database is accepted.
+    /// The only journal and its content, if not even its first batch can be read. Only the tables
+    /// tell whether that batch was synced, and fjall empties the journal when it opens them. So it
+    /// is put back unless the database is accepted.
     unreadable: Option<(PathBuf, Vec<u8>)>,
 }
 
@@ -66,7 +68,8 @@ struct Position {
     version: Option<u64>,
 }
 
-/// Checks the journals of the database in `dir`, which may be missing. Changes nothing. Blocks the thread.
+/// Checks the journals of the database in `dir`, which may be missing. Changes nothing. Blocks the
+/// thread.
 ///
 /// # Errors
 /// See `JournalError`.
@@ -91,7 +94,8 @@ pub fn check(dir: &Path) -> Result<Checked, JournalError> {
         }
         let offset = bytes.len() - rest.len();
         let is_complete = rest.iter().all(|byte| *byte == 0);
-        // fjall begins the next journal only when this one is long and synced. The newest one can end with a torn batch.
+        // fjall begins the next journal only when this one is long and synced. The newest one can
+        // end with a torn batch.
         let is_sealed = journals.len() > 0;
         if !is_in_order || is_sealed && (!is_complete || offset == 0) {
             return Err(JournalError::Damaged { path, offset });

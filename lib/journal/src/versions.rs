@@ -1,6 +1,7 @@
 //! The version that each batch stores, and the file with the last version that was synced.
 //!
-//! The file is written after each sync and is not synced itself. So it can be behind after a loss of power, but never ahead.
+//! The file is written after each sync and is not synced itself. So it can be behind after a loss
+//! of power, but never ahead.
 
 use std::{
     fs::{self, File},
@@ -71,8 +72,9 @@ impl Versions {
         self.last.load(SeqCst)
     }
 
-    /// The value of `VERSION_KEY` for the next batch. `version` must be higher than the last one, and `sequence` is what
-    /// `Database::seqno` returns. If that batch fails, no other one may follow.
+    /// The value of `VERSION_KEY` for the next batch. `version` must be higher than the last one,
+    /// and `sequence` is what `Database::seqno` returns. If that batch fails, no other one may
+    /// follow.
     pub fn stamp(&self, version: u64, sequence: u64) -> Vec<u8> {
         self.last.store(version, SeqCst);
         let previous = self.journaled.swap(version, SeqCst);
@@ -88,7 +90,8 @@ impl Versions {
     }
 }
 
-/// A failure only weakens the next check. It must not stop a database on a full disk, from which data has to be removed.
+/// A failure only weakens the next check. It must not stop a database on a full disk, from which
+/// data has to be removed.
 fn store_synced(file: io::Result<File>, version: u64, path: &Path) -> Option<(File, u64)> {
     let written = file.and_then(|file| file.write_all_at(&encode(version), 0).map(|()| file));
     let warn = |error: &io::Error| tracing::warn!(%error, path = %path.display(), "cannot record the synced version");

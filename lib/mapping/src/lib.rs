@@ -1,7 +1,7 @@
 //! Memory that is shared with other processes.
 //!
-//! Other processes can change it at any time. So it is only accessed through atomics or by the kernel, and there is
-//! never a reference to its bytes.
+//! Other processes can change it at any time. So it is only accessed through atomics or by the
+//! kernel, and there is never a reference to its bytes.
 
 use std::{
     io,
@@ -21,7 +21,8 @@ use rustix::{
 const NODES_MAX: usize = 1024;
 /// The largest page of any processor.
 const PAGE_BYTES_MAX: usize = 64 << 10;
-/// How much is unmapped at a time: about a millisecond of work. Meanwhile other threads cannot map memory.
+/// How much is unmapped at a time: about a millisecond of work. Meanwhile other threads cannot map
+/// memory.
 const UNMAPPED_MAX: usize = 64 << 20;
 
 /// process_vm_readv(2) or process_vm_writev(2).
@@ -34,11 +35,12 @@ type Transfer = unsafe extern "C" fn(
     libc::c_ulong,
 ) -> libc::ssize_t;
 
-/// How often this thread has slept in the kernel, for example because a page of a mapping was not available. Losing the processor
-/// to another thread does not count.
+/// How often this thread has slept in the kernel, for example because a page of a mapping was not
+/// available. Losing the processor to another thread does not count.
 pub fn thread_sleeps() -> u64 {
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
-    // SAFETY: the kernel writes only to `usage`. It consists of numbers, so it is also valid if the call fails.
+    // SAFETY: the kernel writes only to `usage`. It consists of numbers, so it is also valid if the
+    // call fails.
     let usage = unsafe {
         libc::getrusage(libc::RUSAGE_THREAD, usage.as_mut_ptr());
         usage.assume_init()
@@ -113,7 +115,8 @@ impl Mapping {
             unsafe { madvise(start, into_page + length, Advice::LinuxDontNeed) }.is_ok();
     }
 
-    /// Fills `bytes` from the memory. The kernel copies them, so a missing page is an error (`FAULT`).
+    /// Fills `bytes` from the memory. The kernel copies them, so a missing page is an error
+    /// (`FAULT`).
     pub fn copy_from(&self, offset: usize, bytes: &mut [u8]) -> Result<(), Errno> {
         // SAFETY: this only writes to `bytes`, which nothing else uses meanwhile.
         unsafe {
@@ -147,7 +150,8 @@ impl Mapping {
             return Err(Errno::FAULT);
         }
         thread_local! {
-            /// A forked child would have the wrong one. Only daemons copy, and their children start another program at once.
+            /// A forked child would have the wrong one. Only daemons copy, and their children start
+            /// another program at once.
             static THREAD: libc::pid_t = gettid().as_raw_nonzero().get();
         }
         let thread = THREAD.with(|thread| *thread);
@@ -159,8 +163,8 @@ impl Mapping {
             };
             let shared = rest(self.base.as_ptr().wrapping_add(offset));
             let own = rest(buffer);
-            // SAFETY: the range is inside of the mapping, which Rust code never refers to, and the caller vouches for
-            // the buffer.
+            // SAFETY: the range is inside of the mapping, which Rust code never refers to, and the
+            // caller vouches for the buffer.
             let copied = unsafe { transfer(thread, &raw const own, 1, &raw const shared, 1, 0) };
             match usize::try_from(copied) {
                 Ok(0) => return Err(Errno::FAULT),
@@ -185,7 +189,8 @@ impl Mapping {
         }
     }
 
-    /// Asks the kernel to allocate new pages on a NUMA node. It allocates them elsewhere if it cannot.
+    /// Asks the kernel to allocate new pages on a NUMA node. It allocates them elsewhere if it
+    /// cannot.
     pub fn prefer_node(&self, node: u32) {
         let node = node as usize;
         if node >= NODES_MAX {
@@ -193,7 +198,8 @@ impl Mapping {
         }
         let mut nodes = [0u64; NODES_MAX / 64];
         nodes[node / 64] |= 1 << (node % 64);
-        // SAFETY: this does not change the content of the memory. The kernel reads `NODES_MAX` bits.
+        // SAFETY: this does not change the content of the memory. The kernel reads `NODES_MAX`
+        // bits.
         unsafe {
             libc::syscall(
                 libc::SYS_mbind,
@@ -219,8 +225,8 @@ impl Mapping {
     /// The number at `offset`, which must be inside of the memory and a multiple of 4.
     pub fn word(&self, offset: usize) -> &AtomicU32 {
         assert!(offset + 4 <= self.size && offset.is_multiple_of(4));
-        // SAFETY: the number is inside of the mapping, which is aligned to pages and lives as long as `self`. This
-        // process accesses it only through atomics.
+        // SAFETY: the number is inside of the mapping, which is aligned to pages and lives as long
+        // as `self`. This process accesses it only through atomics.
         unsafe { AtomicU32::from_ptr(self.base.as_ptr().add(offset).cast()) }
     }
 

@@ -1,8 +1,8 @@
 //! Runs fio as the reference: the speed that the disk gives a program which only does I/O.
 //!
-//! fio writes to a file that was completely written before, or to a new file if the measured program also creates new
-//! ones. It reads the same files as the measured program, because the speed of a virtual disk can depend on the
-//! location of a file.
+//! fio writes to a file that was completely written before, or to a new file if the measured
+//! program also creates new ones. It reads the same files as the measured program, because the
+//! speed of a virtual disk can depend on the location of a file.
 
 use std::{
     fs, io,
@@ -40,8 +40,8 @@ pub struct Job {
     pub depth: u32,
     /// fdatasync is called after this many writes; 0 means never, so that nothing is durable.
     pub sync_every: u32,
-    /// Whether the requests go through the page cache, one at a time. Then the file is read or written once from start
-    /// to end, and synced after a write.
+    /// Whether the requests go through the page cache, one at a time. Then the file is read or
+    /// written once from start to end, and synced after a write.
     pub is_cached: bool,
 }
 
@@ -169,8 +169,8 @@ impl Fio {
             .arg("--output-format=json")
             // fio uses threads of one process, so that killing the process ends all of them.
             .arg("--thread")
-            // Blocks are chosen as the measured program does it: a block can be chosen more than once, and each run
-            // chooses others.
+            // Blocks are chosen as the measured program does it: a block can be chosen more than
+            // once, and each run chooses others.
             .args(["--norandommap", "--randrepeat=0"])
             .args(["--lat_percentiles=1", "--percentile_list=50:99"])
             .args(more);

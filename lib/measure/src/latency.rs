@@ -1,12 +1,13 @@
-//! Records the latencies of operations in a fixed amount of memory. It counts them per range of nanoseconds, with 64
-//! ranges for each power of two, so percentiles are exact to 1.6 per cent.
+//! Records the latencies of operations in a fixed amount of memory. It counts them per range of
+//! nanoseconds, with 64 ranges for each power of two, so percentiles are exact to 1.6 per cent.
 
 use std::time::Duration;
 
 /// The number of ranges per power of two, as a logarithm.
 const RANGE_BITS: u32 = 6;
 const RANGES: u64 = 1 << RANGE_BITS;
-/// The number of powers of two above the first ranges, which have one nanosecond each. This covers some hours.
+/// The number of powers of two above the first ranges, which have one nanosecond each. This covers
+/// some hours.
 const POWERS: u32 = 38;
 const COUNTS: usize = (POWERS as usize + 1) << RANGE_BITS;
 
@@ -42,8 +43,8 @@ impl Latencies {
         self.total += other.total;
     }
 
-    /// The latency in microseconds that this part of the operations (0 to 1) did not exceed; `None` when there are no
-    /// operations.
+    /// The latency in microseconds that this part of the operations (0 to 1) did not exceed; `None`
+    /// when there are no operations.
     pub fn microseconds(&self, part: f64) -> Option<f64> {
         let mut left = self.total as f64 * part;
         for (range, &count) in (0..).zip(&self.counts) {

@@ -1,8 +1,10 @@
-//! Common code of the benchmarks: a load generator, fio as the reference on the same disk, statistics of the kernel
-//! about processes, and the table of results. `penstock bench` and the benchmark of the engine use it.
+//! Common code of the benchmarks: a load generator, fio as the reference on the same disk,
+//! statistics of the kernel about processes, and the table of results. `penstock bench` and the
+//! benchmark of the engine use it.
 //!
-//! The speed of a machine varies. So our program and fio run alternately in several rounds, and the result is the
-//! median of the ratios. A result below its goal does not make the run fail; the goal is only displayed.
+//! The speed of a machine varies. So our program and fio run alternately in several rounds, and the
+//! result is the median of the ratios. A result below its goal does not make the run fail; the goal
+//! is only displayed.
 #![warn(missing_docs)]
 #![warn(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 

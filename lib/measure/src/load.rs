@@ -43,7 +43,8 @@ impl Payloads {
         Self { large, small }
     }
 
-    /// Chooses a payload at random: a large one if `length` is that of large requests, else a small one.
+    /// Chooses a payload at random: a large one if `length` is that of large requests, else a small
+    /// one.
     pub fn choose(&self, length: u32, random: &mut Random) -> (SharedBuf, Checksum) {
         let from = if length == LARGE_BYTES {
             &self.large
@@ -55,7 +56,8 @@ impl Payloads {
     }
 }
 
-/// A random number generator for one task. The shared one of `Env` has a lock, whose cost would be measured too.
+/// A random number generator for one task. The shared one of `Env` has a lock, whose cost would be
+/// measured too.
 #[derive(Debug)]
 pub struct Random(u64);
 

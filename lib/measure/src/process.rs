@@ -1,4 +1,5 @@
-//! Statistics of the kernel about processes and disks. They are read from /proc, which needs no `unsafe`.
+//! Statistics of the kernel about processes and disks. They are read from /proc, which needs no
+//! `unsafe`.
 
 use std::{
     fs::{self, File},
@@ -11,7 +12,8 @@ use rustix::fs::{Advice, fadvise, statvfs, syncfs};
 
 use crate::Failure;
 
-/// `USER_HZ`, the unit of times in /proc. It is the same on all architectures that Penstock supports.
+/// `USER_HZ`, the unit of times in /proc. It is the same on all architectures that Penstock
+/// supports.
 const TICKS_PER_SECOND: u64 = 100;
 
 /// Whether a process is running. A zombie is not.
@@ -42,7 +44,8 @@ pub fn parent_of(pid: u32) -> Option<u32> {
 /// When the process does not exist.
 pub fn cpu_time(pid: u32) -> Result<Duration, Failure> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name in brackets can contain spaces. After it, utime and stime are the 12th and 13th fields.
+    // The name in brackets can contain spaces. After it, utime and stime are the 12th and 13th
+    // fields.
     let fields = text.rsplit_once(')').map(|(_, fields)| fields);
     let ticks = fields.and_then(|fields| {
         let mut times = fields.split_whitespace().skip(11).map(str::parse::<u64>);
@@ -83,7 +86,8 @@ fn field(path: &str, name: &str) -> Result<u64, Failure> {
     number.ok_or_else(|| format!("{path} has no {name}").into())
 }
 
-/// Writes all cached data of the file system to the disk, so that this does not slow down the next measurement.
+/// Writes all cached data of the file system to the disk, so that this does not slow down the next
+/// measurement.
 ///
 /// # Errors
 /// When the operating system returns an error.
@@ -91,7 +95,8 @@ pub fn settle(dir: &Path) -> io::Result<()> {
     Ok(syncfs(File::open(dir)?)?)
 }
 
-/// Removes all files below `dir` from the page cache, so that they are read from the disk again, as after a reboot.
+/// Removes all files below `dir` from the page cache, so that they are read from the disk again, as
+/// after a reboot.
 ///
 /// # Errors
 /// When the operating system returns an error.

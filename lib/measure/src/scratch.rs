@@ -1,5 +1,5 @@
-//! The directory of a benchmark run. It contains all files of the run, and is removed at the end, also after an error
-//! or a signal.
+//! The directory of a benchmark run. It contains all files of the run, and is removed at the end,
+//! also after an error or a signal.
 
 use std::{
     fs, io,

@@ -1,7 +1,7 @@
 //! The results of a benchmark and their goals, as text for people or as JSON for programs.
 //!
-//! A row has one value of our program per round, one of fio for the same round (*raw*), and possibly one of another
-//! file system (*peer*).
+//! A row has one value of our program per round, one of fio for the same round (*raw*), and
+//! possibly one of another file system (*peer*).
 
 use serde_json::{Map, Value, json};
 
@@ -70,7 +70,8 @@ pub struct Row {
     title: String,
     unit: Unit,
     goal: Option<Goal>,
-    /// The ratio is to this fraction (1 / `share`) of fio's value, because our program writes the data this many times.
+    /// The ratio is to this fraction (1 / `share`) of fio's value, because our program writes the
+    /// data this many times.
     share: f64,
     ours: Vec<f64>,
     /// The values of fio: as many, or none.
@@ -200,7 +201,8 @@ pub fn median(values: &[f64]) -> Option<f64> {
     Some((low + high) / 2.0)
 }
 
-/// The results for programs: an object with one entry for each row. `ours` is the name of our program.
+/// The results for programs: an object with one entry for each row. `ours` is the name of our
+/// program.
 pub fn json(ours: &str, rows: &[Row]) -> Map<String, Value> {
     let figure = |row: &Row| (row.key.clone(), row.json(ours));
     rows.iter().map(figure).collect()

@@ -1,5 +1,5 @@
-//! The buffers of a call: sources that the server pulls, destinations that it pushes into, and their names for the
-//! peer.
+//! The buffers of a call: sources that the server pulls, destinations that it pushes into, and
+//! their names for the peer.
 
 use common::buf::{RegisteredBuf, SharedBuf};
 use types::rpc::BulkIndex;
@@ -49,10 +49,12 @@ pub struct Push {
     pub data: SharedBuf,
 }
 
-/// The name of a registered buffer for the peer: an entry in the bulk table of a frame, never part of a body.
+/// The name of a registered buffer for the peer: an entry in the bulk table of a frame, never part
+/// of a body.
 ///
-/// On tcp the key is the buffer's position in the call. With shared memory it is the position in the memory that the
-/// client has passed. With RDMA it is the address in the client's process, which needs an access key.
+/// On tcp the key is the buffer's position in the call. With shared memory it is the position in
+/// the memory that the client has passed. With RDMA it is the address in the client's process,
+/// which needs an access key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemoteBuf {
     key: u64,

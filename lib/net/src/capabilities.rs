@@ -1,7 +1,8 @@
 //! Makes and checks the capabilities of clients that have a grant (protocol AU12 to AU14).
 //!
-//! A capability is a keyed hash (BLAKE3) of a file, of rights, and of the name and the grant of a client. So it is useless to another client,
-//! and it ends when the grant changes. It also ends when the server has forgotten its secret. No clock decides that.
+//! A capability is a keyed hash (BLAKE3) of a file, of rights, and of the name and the grant of a
+//! client. So it is useless to another client, and it ends when the grant changes. It also ends
+//! when the server has forgotten its secret. No clock decides that.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -17,7 +18,8 @@ use types::{
 
 /// How many secrets a server accepts.
 const SECRETS_MAX: usize = 3;
-/// A new secret is used for new capabilities after this time. By then the other servers have got it with their heartbeats.
+/// A new secret is used for new capabilities after this time. By then the other servers have got it
+/// with their heartbeats.
 const SPREAD_PERIOD: Duration = Duration::from_secs(2);
 const _: () = assert!(exceeds(
     SPREAD_PERIOD,

@@ -1,7 +1,8 @@
 //! The cluster that a process belongs to, as far as the network needs to know it.
 //!
-//! A process can outlive its cluster, for example a mount. If another cluster then uses the same addresses, the process
-//! must not change files there. So each client tells its cluster when it connects, and a server of another one refuses.
+//! A process can outlive its cluster, for example a mount. If another cluster then uses the same
+//! addresses, the process must not change files there. So each client tells its cluster when it
+//! connects, and a server of another one refuses.
 
 use std::sync::{
     Arc,

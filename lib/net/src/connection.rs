@@ -1,12 +1,14 @@
-//! What a connection does for the layers above it: `Connection` (the client side of a call), `BulkAccess` (the server
-//! side of its buffers), `ReplyTo`. Connections between processes send frames (`framed`). `mem` replaces them within a
-//! process, for tests and simulations.
+//! What a connection does for the layers above it: `Connection` (the client side of a call),
+//! `BulkAccess` (the server side of its buffers), `ReplyTo`. Connections between processes send
+//! frames (`framed`). `mem` replaces them within a process, for tests and simulations.
 //!
-//! Contract of `Connection::call`: it returns by the deadline. Its future may be dropped at any time. After that,
-//! nothing writes to the buffers of the call, except a reader that is just filling one of them and therefore owns it. A
-//! destination is returned with the reply only when nothing can write to it any more. A server that accesses buffers
-//! directly may do so until it replies, and until then the transport holds them. Contract of `ReplyTo` and of
-//! `BulkAccess::send_results`: what they send arrives after the data of every push that has returned before.
+//! Contract of `Connection::call`: it returns by the deadline. Its future may be dropped at any
+//! time. After that, nothing writes to the buffers of the call, except a reader that is just
+//! filling one of them and therefore owns it. A destination is returned with the reply only when
+//! nothing can write to it any more. A server that accesses buffers directly may do so until it
+//! replies, and until then the transport holds them. Contract of `ReplyTo` and of
+//! `BulkAccess::send_results`: what they send arrives after the data of every push that has
+//! returned before.
 
 use std::{io, sync::Arc};
 
@@ -45,7 +47,8 @@ pub struct Transports {
     pub rdma: Option<Rdma>,
     /// How the process proves who it is. `None` in a cluster that everyone can use who reaches it.
     pub protection: Option<Protection>,
-    /// At a server: the threads for the connections that clients use for the reads of rings (protocol BA5).
+    /// At a server: the threads for the connections that clients use for the reads of rings
+    /// (protocol BA5).
     pub threads: Option<common::env::IoThreads>,
     /// The cluster that the process belongs to.
     pub(crate) cluster: ClusterMark,
@@ -63,8 +66,8 @@ impl Transports {
         Self::default()
     }
 
-    /// The fastest transport for each server: shared memory within this host, RDMA where both sides have it, or else
-    /// tcp.
+    /// The fastest transport for each server: shared memory within this host, RDMA where both sides
+    /// have it, or else tcp.
     pub fn automatic() -> Self {
         Self {
             rdma: Some(Rdma::between_hosts()),
@@ -104,7 +107,8 @@ impl Transports {
         }
     }
 
-    /// A pool for an endpoint with these transports, which keeps at most `idle_bytes_max` bytes of unused memory.
+    /// A pool for an endpoint with these transports, which keeps at most `idle_bytes_max` bytes of
+    /// unused memory.
     pub fn buffers(&self, idle_bytes_max: usize) -> BufPool {
         if self.shared_memory {
             BufPool::shared(idle_bytes_max)
@@ -163,14 +167,15 @@ impl Server {
         self.address.clone()
     }
 
-    /// Waits until the server has ended: after its shutdown signal, when all requests under way are answered or the
-    /// drain time is over.
+    /// Waits until the server has ended: after its shutdown signal, when all requests under way are
+    /// answered or the drain time is over.
     pub async fn join(self) {
         // A server task that panicked has ended as well; the panic hook has logged it.
         let _ended = self.task.join().await;
     }
 
-    /// Ends the server at once: connections break and replies are lost. For tests of what callers see after a crash.
+    /// Ends the server at once: connections break and replies are lost. For tests of what callers
+    /// see after a crash.
     pub async fn kill(self) {
         self.kill.trigger();
         self.join().await;
@@ -193,9 +198,11 @@ pub(crate) struct Outgoing {
     /// The caller, then the request.
     pub(crate) body: Vec<u8>,
     pub(crate) bulk: Bulk,
-    /// The only source or all destinations, if they are in the memory of a program. `bulk` has no buffer then.
+    /// The only source or all destinations, if they are in the memory of a program. `bulk` has no
+    /// buffer then.
     pub(crate) program: Vec<OfProgram>,
-    /// Takes the results that come before the reply. Its capacity is the number of parts of the request.
+    /// Takes the results that come before the reply. Its capacity is the number of parts of the
+    /// request.
     pub(crate) results: Option<mpsc::Sender<RawResults>>,
 }
 
@@ -225,8 +232,8 @@ pub(crate) struct RawResults {
 /// The result of a call, before it is decoded.
 pub(crate) struct RawReply {
     pub(crate) result: Result<Bytes, Status>,
-    /// In the order of the call. `None` stands for a destination that came with earlier results, or that the transport
-    /// still holds.
+    /// In the order of the call. `None` stands for a destination that came with earlier results, or
+    /// that the transport still holds.
     pub(crate) destinations: Vec<Option<RegisteredBuf>>,
 }
 
@@ -254,11 +261,13 @@ pub(crate) trait Connection: Send + Sync {
     async fn call(&self, request: Outgoing) -> RawReply;
     /// How a call can use the memory of a program. `None` if it needs a buffer.
     async fn route(&self, program: &OfProgram) -> Option<Route>;
-    /// Whether another connection may use a better transport. Calls use this one until there is another.
+    /// Whether another connection may use a better transport. Calls use this one until there is
+    /// another.
     fn is_replaceable(&self) -> bool {
         false
     }
-    /// Whether it is not open only because its peer has been silent for a while. Calls can still succeed if that was an overload.
+    /// Whether it is not open only because its peer has been silent for a while. Calls can still
+    /// succeed if that was an overload.
     fn is_given_up(&self) -> bool {
         false
     }
@@ -283,13 +292,13 @@ pub(crate) trait BulkAccess: Send + Sync {
     async fn permit_push(&self, bytes: usize) -> Result<PushPermit, Status>;
     /// The caller has checked indices and ranges, and that there is at least one push.
     async fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Result<(), Status>;
-    /// A part of a destination into which a device can write directly; `None` when the transport cannot do that. The
-    /// caller has checked index and range.
+    /// A part of a destination into which a device can write directly; `None` when the transport
+    /// cannot do that. The caller has checked index and range.
     fn lend(&self, _index: usize, _offset: usize, _length: usize) -> Option<ForeignBuf> {
         None
     }
-    /// Sends results before the reply, and gives destinations back. The caller has checked that the client takes
-    /// results, and the indices.
+    /// Sends results before the reply, and gives destinations back. The caller has checked that the
+    /// client takes results, and the indices.
     async fn send_results(&self, body: Vec<u8>, destinations: &[usize]) -> Result<(), Status>;
 }
 

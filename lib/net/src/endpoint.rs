@@ -1,10 +1,10 @@
-//! How a process uses the network: it calls other processes and serves their calls. A process has one endpoint, which
-//! all its parts share.
+//! How a process uses the network: it calls other processes and serves their calls. A process has
+//! one endpoint, which all its parts share.
 //!
-//! Addresses: `tcp://host:port`, `host:port` (the same), `host:port#KEY` for a server that must have this public key,
-//! `mem://name`. Calls to a server on the same host use shared
-//! memory if the endpoint's buffers lie in it (`Transports::buffers`), and calls to other hosts use RDMA if both sides
-//! have it.
+//! Addresses: `tcp://host:port`, `host:port` (the same), `host:port#KEY` for a server that must
+//! have this public key, `mem://name`. Calls to a server on the same host use shared memory if the
+//! endpoint's buffers lie in it (`Transports::buffers`), and calls to other hosts use RDMA if both
+//! sides have it.
 
 use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
 
@@ -49,8 +49,9 @@ use crate::{
 pub struct Reply<T> {
     /// The response, or why there is none.
     pub result: Result<T, Status>,
-    /// The destinations, filled as far as the server pushed. After a timeout or a broken connection their content is
-    /// undefined. The list may then be empty, because the transport still holds a buffer: allocate new ones.
+    /// The destinations, filled as far as the server pushed. After a timeout or a broken connection
+    /// their content is undefined. The list may then be empty, because the transport still holds a
+    /// buffer: allocate new ones.
     pub destinations: Vec<RegisteredBuf>,
 }
 
@@ -156,8 +157,9 @@ impl Endpoint {
         }))
     }
 
-    /// The same endpoint with connections of its own, for one of the `IoThreads`. Their tasks run on the thread that makes the calls, and a
-    /// storage node gives them one of its threads too (protocol BA5).
+    /// The same endpoint with connections of its own, for one of the `IoThreads`. Their tasks run
+    /// on the thread that makes the calls, and a storage node gives them one of its threads too
+    /// (protocol BA5).
     #[must_use]
     pub fn for_one_thread(&self) -> Self {
         self.with_own_connections(Purpose::Thread)
@@ -195,7 +197,8 @@ impl Endpoint {
         }))
     }
 
-    /// Closes the connections to an address when their calls have ended. A later call connects again.
+    /// Closes the connections to an address when their calls have ended. A later call connects
+    /// again.
     pub fn disconnect(&self, address: &str) {
         self.0.pool.disconnect(address);
     }
@@ -217,15 +220,17 @@ impl Endpoint {
         own.map_or(ClientId(number), |key| client_id(key, number))
     }
 
-    /// Notes which cluster this process belongs to. Servers of other clusters refuse its connections from now on, and it
-    /// refuses clients of other clusters.
+    /// Notes which cluster this process belongs to. Servers of other clusters refuse its
+    /// connections from now on, and it refuses clients of other clusters.
     pub fn join_cluster(&self, cluster: ClusterId) {
         self.0.transports.cluster.set(cluster);
     }
 
-    /// Calls `M` at `address`, and connects first when there is no connection. All of it ends by `deadline`.
+    /// Calls `M` at `address`, and connects first when there is no connection. All of it ends by
+    /// `deadline`.
     ///
-    /// Dropping the future ends the wait for the reply. The server runs the request to its end nevertheless.
+    /// Dropping the future ends the wait for the reply. The server runs the request to its end
+    /// nevertheless.
     pub async fn call<M: Rpc>(
         &self,
         address: &str,
@@ -238,8 +243,9 @@ impl Endpoint {
             .await
     }
 
-    /// Like `call`, with destinations in the memory of a program (protocol ZC2). If the transport cannot put the bytes there, the reply has a
-    /// buffer for each one instead. **The server may write to a range until its loan has ended,** also after this call.
+    /// Like `call`, with destinations in the memory of a program (protocol ZC2). If the transport
+    /// cannot put the bytes there, the reply has a buffer for each one instead. **The server may
+    /// write to a range until its loan has ended,** also after this call.
     pub async fn call_into<M: Rpc>(
         &self,
         address: &str,
@@ -253,8 +259,9 @@ impl Endpoint {
             .await
     }
 
-    /// Like `call`, with one source in sealed memory of a program (protocol ZC6). If the loan refuses an access, the call fails or the server
-    /// gets zeros. So the request has to have a checksum of the bytes.
+    /// Like `call`, with one source in sealed memory of a program (protocol ZC6). If the loan
+    /// refuses an access, the call fails or the server gets zeros. So the request has to have a
+    /// checksum of the bytes.
     pub async fn call_from<M: Rpc>(
         &self,
         address: &str,
@@ -298,11 +305,13 @@ impl Endpoint {
         }
     }
 
-    /// Calls `M` with a request of several parts. Passes results to `hand_on` as soon as they arrive, with the
-    /// destinations that belong to the caller again, by their position in the bulk. The results in the reply come last.
+    /// Calls `M` with a request of several parts. Passes results to `hand_on` as soon as they
+    /// arrive, with the destinations that belong to the caller again, by their position in the
+    /// bulk. The results in the reply come last.
     ///
     /// # Errors
-    /// Why there is no reply, with the destinations that are left, except those that the transport still holds.
+    /// Why there is no reply, with the destinations that are left, except those that the transport
+    /// still holds.
     pub async fn call_in_parts<M: Rpc>(
         &self,
         address: &str,
@@ -378,10 +387,11 @@ impl Endpoint {
             .result
     }
 
-    /// Sends one request and returns its reply, both as bytes. A call that is part of another request carries its trace
-    /// id, others get an id of their own.
+    /// Sends one request and returns its reply, both as bytes. A call that is part of another
+    /// request carries its trace id, others get an id of their own.
     ///
-    /// The future is boxed, so that its code is compiled once here and not for each type of request.
+    /// The future is boxed, so that its code is compiled once here and not for each type of
+    /// request.
     pub(crate) fn exchange<'a>(
         &'a self,
         address: &'a str,
@@ -471,8 +481,8 @@ impl Endpoint {
         std::mem::take(&mut self.0.unanswered.lock())
     }
 
-    /// The transport of large calls to a server: `tcp`, `shm`, `rdma` or `mem`. Connects first when there is no
-    /// connection.
+    /// The transport of large calls to a server: `tcp`, `shm`, `rdma` or `mem`. Connects first when
+    /// there is no connection.
     ///
     /// # Errors
     /// Unreachable; DeadlineExceeded.
@@ -525,7 +535,8 @@ impl Endpoint {
     }
 }
 
-/// About the bytes that a request needs for each of its buffers: the part that names it, and its entry in the bulk table.
+/// About the bytes that a request needs for each of its buffers: the part that names it, and its
+/// entry in the bulk table.
 const BYTES_PER_BUFFER: usize = 64;
 
 fn outgoing_of<M: Rpc>(

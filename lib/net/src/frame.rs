@@ -1,10 +1,11 @@
-//! The bytes of a frame: a header of 64 bytes, a body, a bulk table, payload (`docs/internals/format/wire.md` draws them).
+//! The bytes of a frame: a header of 64 bytes, a body, a bulk table, payload
+//! (`docs/internals/format/wire.md` draws them).
 //!
-//! Every number is little-endian. The header has a checksum of itself and one of body and table. Payload has none here:
-//! the message carries one that covers it from end to end.
+//! Every number is little-endian. The header has a checksum of itself and one of body and table.
+//! Payload has none here: the message carries one that covers it from end to end.
 //!
-//! Invariant: `Header::decode` accepts only what `encode` makes, and nothing is allocated from a header before
-//! `Header::check` has compared it with the limits.
+//! Invariant: `Header::decode` accepts only what `encode` makes, and nothing is allocated from a
+//! header before `Header::check` has compared it with the limits.
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
@@ -16,8 +17,8 @@ pub(crate) const HEADER_LENGTH: usize = 64;
 pub(crate) const MAGIC: [u8; 4] = *b"PNST";
 const HEADER_VERSION: u8 = 1;
 
-/// The lowest version of the protocol that this release speaks. Both sides use the highest version that both know
-/// (protocol T4).
+/// The lowest version of the protocol that this release speaks. Both sides use the highest version
+/// that both know (protocol T4).
 pub(crate) const VERSION_MIN: u16 = 5;
 /// The highest version of the protocol that this release speaks.
 pub(crate) const VERSION_MAX: u16 = 5;
@@ -28,8 +29,8 @@ pub(crate) const FLAG_FAILED: u16 = 1;
 /// Set on a Request whose caller accepts the results of some parts before the reply.
 pub(crate) const FLAG_IN_PARTS: u16 = 2;
 
-/// Set on a Request whose sources lie in memory that the server accesses directly (`transport`). Their bytes
-/// are not in the frame, and their keys in the bulk table are positions in that memory.
+/// Set on a Request whose sources lie in memory that the server accesses directly (`transport`).
+/// Their bytes are not in the frame, and their keys in the bulk table are positions in that memory.
 pub(crate) const FLAG_SOURCES_IN_MEMORY: u16 = 4;
 
 /// Set on a Request whose destinations lie in memory that the server accesses directly. The server
@@ -53,8 +54,8 @@ pub(crate) enum Kind {
     Push = 4,
     /// No new requests on this connection; the body says why.
     Goodbye = 5,
-    /// Server to client: results of some parts of a request whose other parts still run, and the destinations that
-    /// belong to the client again.
+    /// Server to client: results of some parts of a request whose other parts still run, and the
+    /// destinations that belong to the client again.
     Results = 6,
 }
 
@@ -116,7 +117,8 @@ pub(crate) struct Header {
     pub(crate) deadline_ms: u32,
     /// Push: the first byte in the destination.
     pub(crate) bulk_offset: u32,
-    /// Request: the id under which all processes log it (`common::trace`); 0 for a request that is not traced.
+    /// Request: the id under which all processes log it (`common::trace`); 0 for a request that is
+    /// not traced.
     pub(crate) trace: u64,
     /// Of body and bulk table.
     pub(crate) body_checksum: u32,
@@ -172,8 +174,8 @@ impl Header {
     /// Reads what `encode` wrote.
     ///
     /// # Errors
-    /// When the bytes are anything else. The magic is checked first, so that bytes of another protocol get a clear
-    /// error.
+    /// When the bytes are anything else. The magic is checked first, so that bytes of another
+    /// protocol get a clear error.
     pub(crate) fn decode(bytes: &[u8; HEADER_LENGTH]) -> Result<Self, FrameError> {
         if bytes[..4] != MAGIC {
             let found = take(bytes, 0);
@@ -258,8 +260,8 @@ pub(crate) struct BulkTable {
 }
 
 impl BulkTable {
-    /// Splits the bytes after a header into the body and the table. Checks their checksum, and that the lengths of the
-    /// sources add up to the announced payload.
+    /// Splits the bytes after a header into the body and the table. Checks their checksum, and that
+    /// the lengths of the sources add up to the announced payload.
     ///
     /// # Errors
     /// When one of them is wrong.
@@ -347,11 +349,13 @@ pub(crate) enum Lane {
     Calls = 0,
     /// Large payloads: nothing is read ahead, so that no payload byte is copied.
     Bulk = 1,
-    /// Like `Calls`, for the reads of one thread of a mount, or for heartbeats. A server may give it one of its own threads (protocol BA5, M10).
+    /// Like `Calls`, for the reads of one thread of a mount, or for heartbeats. A server may give
+    /// it one of its own threads (protocol BA5, M10).
     Thread = 2,
 }
 
-/// Where a client waits for a server of the same host, so that both can use shared memory (`transport::shm`).
+/// Where a client waits for a server of the same host, so that both can use shared memory
+/// (`transport::shm`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Meeting {
     /// The number in the name of the client's Unix socket.
@@ -361,7 +365,8 @@ pub(crate) struct Meeting {
 }
 
 impl Meeting {
-    /// What the server sends to show that it knows the secret: the meeting with only the upper half of it.
+    /// What the server sends to show that it knows the secret: the meeting with only the upper half
+    /// of it.
     pub(crate) fn of_server(self) -> Self {
         let secret = self.secret >> 64 << 64;
         Self { secret, ..self }
@@ -432,7 +437,8 @@ impl RdmaAddress {
     }
 }
 
-/// The first message of both sides. The server answers with the chosen version as lowest and highest.
+/// The first message of both sides. The server answers with the chosen version as lowest and
+/// highest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) version_min: u16,
@@ -442,11 +448,13 @@ pub(crate) struct Hello {
     pub(crate) outstanding_max: u32,
     /// The cluster of a client (`ClusterMark`); 0 if it is not known.
     pub(crate) cluster: u32,
-    /// From a client: where the server can meet it. From a server: the same, which shows that it is the server.
+    /// From a client: where the server can meet it. From a server: the same, which shows that it is
+    /// the server.
     pub(crate) meeting: Option<Meeting>,
     /// The queue pair of the sender. `None` if it does not use RDMA. Never together with a meeting.
     pub(crate) rdma: Option<RdmaAddress>,
-    /// From a server, on a connection that has begun with TLS: whether both sides continue in plain text after this.
+    /// From a server, on a connection that has begun with TLS: whether both sides continue in plain
+    /// text after this.
     pub(crate) ends_encryption: bool,
 }
 

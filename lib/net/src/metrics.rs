@@ -14,7 +14,8 @@ const CALL_SECONDS: &str = "net_call_seconds";
 const CALL_FAILURES: &str = "net_call_failures_total";
 /// Payload bytes, by direction: `pulled` and `pushed` by this server.
 const PAYLOAD_BYTES: &str = "net_payload_bytes_total";
-/// Connections that were opened, by both sides, by transport: `tcp`, `shm` (shared memory) or `rdma`.
+/// Connections that were opened, by both sides, by transport: `tcp`, `shm` (shared memory) or
+/// `rdma`.
 const OPENED: &str = "net_connections_opened_total";
 /// Connections that ended, by reason.
 const CLOSED: &str = "net_connections_closed_total";

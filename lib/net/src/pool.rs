@@ -1,5 +1,5 @@
-//! Connections to peers: one for small calls and some for bulk data. They are opened when needed and shared by all
-//! callers.
+//! Connections to peers: one for small calls and some for bulk data. They are opened when needed
+//! and shared by all callers.
 //!
 //! Each connection slot of a peer is in one of these states:
 //!
@@ -10,7 +10,8 @@
 //! | connecting | waits for the attempt under way, which runs in its own task and so continues when the call is dropped |
 //! | pausing | fails at once with the last failure; after the pause the next call starts to connect |
 //!
-//! So a dead peer costs one attempt per pause, and only while there are calls. Pauses double up to `reconnect_ms_max`.
+//! So a dead peer costs one attempt per pause, and only while there are calls. Pauses double up to
+//! `reconnect_ms_max`.
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +50,8 @@ type Attempt = watch::Receiver<Option<Result<Arc<dyn Connection>, Status>>>;
 /// The first pause after a failed attempt.
 const RECONNECT_FIRST: Duration = Duration::from_millis(10);
 
-/// The most peers that are kept. When there are more, those without an open connection are forgotten.
+/// The most peers that are kept. When there are more, those without an open connection are
+/// forgotten.
 const PEERS_MAX: usize = 4096;
 
 pub(crate) struct Pool {

@@ -1,5 +1,5 @@
-//! Measures the network between this process and a server: the transport, the time of a small request, and the
-//! bandwidth in both directions. Every server answers (`rpc::probe`).
+//! Measures the network between this process and a server: the transport, the time of a small
+//! request, and the bandwidth in both directions. Every server answers (`rpc::probe`).
 
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ fn caller(endpoint: &Endpoint) -> Caller {
     }
 }
 
-/// Asks a server for its release. This is also the cheapest way to find out whether it can be reached.
+/// Asks a server for its release. This is also the cheapest way to find out whether it can be
+/// reached.
 ///
 /// # Errors
 /// When the server cannot be reached, or does not answer in time.

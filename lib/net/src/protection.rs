@@ -1,11 +1,12 @@
 //! How a process proves who it is, and which others it serves (protocol section 15).
 //!
-//! An endpoint with a `Protection` begins each connection with TLS 1.3 (RFC 8446), in which both sides show their public
-//! keys (RFC 7250). There are no certificates, so nothing expires. A client connects only to the server whose key is in
-//! its address (`host:port#KEY`). A server accepts only the keys that the managers' log lists.
+//! An endpoint with a `Protection` begins each connection with TLS 1.3 (RFC 8446), in which both
+//! sides show their public keys (RFC 7250). There are no certificates, so nothing expires. A client
+//! connects only to the server whose key is in its address (`host:port#KEY`). A server accepts only
+//! the keys that the managers' log lists.
 //!
-//! In an open cluster, a process may have no key, and can get one while it runs. There, a connection uses TLS if both
-//! sides have keys, and servers accept every client (AU19).
+//! In an open cluster, a process may have no key, and can get one while it runs. There, a
+//! connection uses TLS if both sides have keys, and servers accept every client (AU19).
 
 use std::{
     collections::BTreeMap,
@@ -83,8 +84,8 @@ impl List {
     }
 }
 
-/// A secret key (Ed25519, RFC 8032). **Everyone who has it can do everything that its owner can do.** As text it has 64
-/// hexadecimal digits.
+/// A secret key (Ed25519, RFC 8032). **Everyone who has it can do everything that its owner can
+/// do.** As text it has 64 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretKey([u8; 32]);
 
@@ -167,7 +168,8 @@ fn random<const LENGTH: usize>() -> Result<[u8; LENGTH], KeyError> {
     filled.map(|()| bytes).map_err(|_| KeyError::Random)
 }
 
-/// The id of a client with this key. Its upper half is the beginning of the key, and its lower half that of `number` (protocol AU9).
+/// The id of a client with this key. Its upper half is the beginning of the key, and its lower half
+/// that of `number` (protocol AU9).
 pub(crate) fn client_id(key: PublicKey, number: u128) -> ClientId {
     let mut bytes = number.to_be_bytes();
     bytes[..8].copy_from_slice(&key.0[..8]);
@@ -218,8 +220,8 @@ pub struct Identified {
 }
 
 impl Identified {
-    /// Checks that it may use the id of a client. With the id of another one, it could end the locks and sessions of that client, or
-    /// use up the numbers of its requests (protocol AU9).
+    /// Checks that it may use the id of a client. With the id of another one, it could end the
+    /// locks and sessions of that client, or use up the numbers of its requests (protocol AU9).
     ///
     /// # Errors
     /// `Unauthorized`
@@ -238,8 +240,8 @@ impl Identified {
 pub enum Afterwards {
     /// Everything is encrypted: names of files, and changes of the cluster.
     Encrypted,
-    /// Nothing is encrypted, because encryption takes more processor time than the rest of the transfer. The policy of
-    /// the cluster can overrule this.
+    /// Nothing is encrypted, because encryption takes more processor time than the rest of the
+    /// transfer. The policy of the cluster can overrule this.
     Plain,
 }
 
@@ -287,7 +289,8 @@ impl Protection {
         Ok(protection)
     }
 
-    /// For a process of an open cluster. It accepts every client, and does not check who answers it.
+    /// For a process of an open cluster. It accepts every client, and does not check who answers
+    /// it.
     pub fn without_key(afterwards: Afterwards) -> Self {
         Self(Arc::new(Keys {
             own: RwLock::default(),
@@ -301,7 +304,8 @@ impl Protection {
         }))
     }
 
-    /// Uses this key from now on. Connections that this process has opened are replaced before their next request.
+    /// Uses this key from now on. Connections that this process has opened are replaced before
+    /// their next request.
     ///
     /// # Errors
     /// When the key cannot be used.
@@ -351,7 +355,8 @@ impl Protection {
         }
     }
 
-    /// Replaces the list of those who may connect. Connections of others are closed, and so are those of clients whose grant has changed.
+    /// Replaces the list of those who may connect. Connections of others are closed, and so are
+    /// those of clients whose grant has changed.
     pub fn set_principals(&self, principals: Principals, grants: Grants) {
         let list = List { principals, grants };
         self.0.known.send_if_modified(|known| {
@@ -394,8 +399,9 @@ impl Protection {
         self.0.known.subscribe()
     }
 
-    /// Replaces the policy; `None` if it is not known. Connections that contradict it are ended. It must be set before the
-    /// list that it belongs to, so that no client of that list is served under an older policy.
+    /// Replaces the policy; `None` if it is not known. Connections that contradict it are ended. It
+    /// must be set before the list that it belongs to, so that no client of that list is served
+    /// under an older policy.
     pub fn set_policy(&self, policy: Option<Policy>) {
         let sender = &self.0.policy;
         sender.send_if_modified(|known| std::mem::replace(known, policy) != policy);

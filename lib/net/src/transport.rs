@@ -1,11 +1,13 @@
-//! What a transport does for a connection: it carries a stream of bytes, and may give the server direct access to the
-//! buffers of its client. The transports are `tcp`, `shm` (within a host) and `rdma` (between hosts).
+//! What a transport does for a connection: it carries a stream of bytes, and may give the server
+//! direct access to the buffers of its client. The transports are `tcp`, `shm` (within a host) and
+//! `rdma` (between hosts).
 //!
 //! `connection::framed` sends frames over the stream, and decides which transport a connection uses
-//! (`connection/framed/greeting.rs`). It knows the transports only by these traits, except when a connection begins.
+//! (`connection/framed/greeting.rs`). It knows the transports only by these traits, except when a
+//! connection begins.
 //!
-//! Contract of the stream: bytes arrive in order. Contract of direct access: what a server writes to a buffer arrives
-//! before the bytes that it sends afterwards.
+//! Contract of the stream: bytes arrive in order. Contract of direct access: what a server writes
+//! to a buffer arrives before the bytes that it sends afterwards.
 
 use std::{
     fmt,
@@ -40,8 +42,9 @@ pub(crate) trait ReadHalf: Send {
         false
     }
 
-    /// Receives bytes into a part of the memory of a program, and removes them from `part`, also if the future is dropped. Ends when the part
-    /// is empty, at the end of the stream, or when the memory refuses them. The rest is still in the stream then.
+    /// Receives bytes into a part of the memory of a program, and removes them from `part`, also if
+    /// the future is dropped. Ends when the part is empty, at the end of the stream, or when the
+    /// memory refuses them. The rest is still in the stream then.
     async fn land(&mut self, _into: &ProgramBuf, _part: &mut Range<usize>) -> io::Result<()> {
         Ok(())
     }
@@ -56,7 +59,8 @@ pub(crate) trait WriteHalf: Send + Sync {
     /// Waits until something can be sent, or until the connection has ended.
     async fn writable(&self) -> io::Result<()>;
 
-    /// The stream of TCP below, for the runtime of the caller. The peer notices nothing. Both halves must not be used any more.
+    /// The stream of TCP below, for the runtime of the caller. The peer notices nothing. Both
+    /// halves must not be used any more.
     fn move_here(self: Box<Self>) -> io::Result<tokio::net::TcpStream> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -82,10 +86,12 @@ pub(crate) trait OwnMemory: Send + Sync {
     /// The name of the transport: shm or rdma.
     fn transport(&self) -> &'static str;
 
-    /// What the server needs to access a buffer, which begins at `offset` of a region. `None` when it cannot.
+    /// What the server needs to access a buffer, which begins at `offset` of a region. `None` when
+    /// it cannot.
     fn position(&self, region: &RegionHandle<'_>, offset: usize) -> Option<Position>;
 
-    /// What the server needs to access the memory of a program, and what makes it stop. `None` when it cannot.
+    /// What the server needs to access the memory of a program, and what makes it stop. `None` when
+    /// it cannot.
     async fn lend(&self, _env: &Env, _into: &ProgramBuf) -> Option<(Position, ShutOut)> {
         None
     }
@@ -95,8 +101,8 @@ pub(crate) trait OwnMemory: Send + Sync {
         false
     }
 
-    /// Releases buffers that the server may still access, although the connection has ended. Their memory is used for
-    /// something else only when that is no longer possible.
+    /// Releases buffers that the server may still access, although the connection has ended. Their
+    /// memory is used for something else only when that is no longer possible.
     fn give_up(&self, buffers: Vec<SharedBuf>);
 }
 
@@ -111,8 +117,8 @@ pub(crate) enum Sources {
 /// At a server: how it accesses the buffers of a client.
 #[async_trait]
 pub(crate) trait ClientMemory: Send + Sync {
-    /// Reads buffers of the client into memory of `pool`. Tells `moved` how many bytes this call has copied since the
-    /// last time.
+    /// Reads buffers of the client into memory of `pool`. Tells `moved` how many bytes this call
+    /// has copied since the last time.
     async fn read(
         &self,
         sources: &[RemoteBuf],
@@ -125,7 +131,8 @@ pub(crate) trait ClientMemory: Send + Sync {
         Ok(())
     }
 
-    /// Writes to a destination from `offset` on. What is sent to the client afterwards arrives after the data.
+    /// Writes to a destination from `offset` on. What is sent to the client afterwards arrives
+    /// after the data.
     async fn write(
         &self,
         to: RemoteBuf,
@@ -134,7 +141,8 @@ pub(crate) trait ClientMemory: Send + Sync {
         push_permit: PushPermit,
     ) -> Result<(), MemoryError>;
 
-    /// A part of a destination, for a device of this host that writes to it directly. `None` if no device can.
+    /// A part of a destination, for a device of this host that writes to it directly. `None` if no
+    /// device can.
     fn part(&self, _buffer: RemoteBuf, _range: Range<usize>) -> Option<ForeignBuf> {
         None
     }
@@ -161,8 +169,8 @@ pub(crate) enum MemoryError {
     Rdma(#[from] RdmaError),
 }
 
-/// Permission to send a number of bytes to a client. It is given back when the bytes have been sent, or when it is
-/// dropped.
+/// Permission to send a number of bytes to a client. It is given back when the bytes have been
+/// sent, or when it is dropped.
 pub struct PushPermit {
     _held: Box<dyn Send + Sync>,
 }

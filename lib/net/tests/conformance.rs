@@ -1,7 +1,8 @@
-//! The conformance suite: `tests/main.rs` runs each of these tests, called claims, on every transport.
+//! The conformance suite: `tests/main.rs` runs each of these tests, called claims, on every
+//! transport.
 //!
-//! A claim gets a `Subject`, which makes endpoints that reach each other. It panics when the transport does not fulfil
-//! it.
+//! A claim gets a `Subject`, which makes endpoints that reach each other. It panics when the
+//! transport does not fulfil it.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -126,7 +127,8 @@ impl Subject {
         config
     }
 
-    /// Whether the server accesses the buffers of a call directly. Then they come back only when it has replied.
+    /// Whether the server accesses the buffers of a call directly. Then they come back only when it
+    /// has replied.
     fn is_direct(&self) -> bool {
         self.transports.shared_memory || self.transports.rdma.is_some()
     }
@@ -418,7 +420,8 @@ fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
         })
 }
 
-/// Sends the result of each range but the last before the reply, and continues when the caller has received it.
+/// Sends the result of each range but the last before the reply, and continues when the caller has
+/// received it.
 async fn fill_in_parts(
     pool: &BufPool,
     heard: &Semaphore,

@@ -1,4 +1,5 @@
-//! A server claims its node id before it serves, and ends if another process has it (protocol M13, M14, ADR 0077).
+//! A server claims its node id before it serves, and ends if another process has it
+//! (protocol M13, M14, ADR 0077).
 
 use std::{
     path::{Path, PathBuf},
@@ -26,7 +27,8 @@ use crate::error::StartError;
 
 mod claimant;
 
-/// The file that keeps a server from starting. Otherwise its service manager would restart it until it gets the id, with old data.
+/// The file that keeps a server from starting. Otherwise its service manager would restart it until
+/// it gets the id, with old data.
 const MARK: &str = "DUPLICATE";
 /// The timeout of one request, in which several managers may be asked.
 const LIMIT: Duration = Duration::from_secs(4);
@@ -51,7 +53,8 @@ impl Directory {
         Self { lock, path: None }
     }
 
-    /// For a server whose data becomes old while another process has its id. A storage node can run without the `lock`.
+    /// For a server whose data becomes old while another process has its id. A storage node can run
+    /// without the `lock`.
     ///
     /// # Errors
     /// `Duplicate` if that has happened.
@@ -97,7 +100,8 @@ impl NodeClaim {
         }))
     }
 
-    /// Claims the id, unless that was done, and waits until the server may serve. Returns false if it ends earlier.
+    /// Claims the id, unless that was done, and waits until the server may serve. Returns false if
+    /// it ends earlier.
     pub async fn acquire(&self) -> bool {
         self.0.wanted.notify_one();
         let (mut may_serve, mut end) = (self.0.may_serve.subscribe(), self.0.end.clone());
@@ -108,7 +112,8 @@ impl NodeClaim {
         }
     }
 
-    /// Marks the directory if its data may be old now. Returns false if that has failed, so that the server must not be restarted.
+    /// Marks the directory if its data may be old now. Returns false if that has failed, so that
+    /// the server must not be restarted.
     pub(crate) async fn mark_if_lost(&self, env: &Env) -> bool {
         let Some((reason, path)) = self
             .0

@@ -1,5 +1,5 @@
-//! The space of the disk on which a server keeps its data directory. Managers and metadata servers report it, because
-//! nothing can be changed any more when it is full.
+//! The space of the disk on which a server keeps its data directory. Managers and metadata servers
+//! report it, because nothing can be changed any more when it is full.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 

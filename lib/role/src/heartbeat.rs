@@ -23,7 +23,8 @@ pub trait Reporter: Send + 'static {
         sent: Instant,
     ) -> impl Future<Output = Result<(), Status>> + Send;
 
-    /// Returns when the next heartbeat is to be sent: at `due`, or earlier if there is something new to report.
+    /// Returns when the next heartbeat is to be sent: at `due`, or earlier if there is something
+    /// new to report.
     fn pause(&mut self, due: Instant) -> impl Future<Output = ()> + Send;
 }
 
@@ -42,8 +43,8 @@ pub(crate) async fn run(
     }
     loop {
         heartbeat.number.0 += 1;
-        // The lease is counted from this time. It must be before the report is made and sent, so that the lease ends
-        // here before it ends at the manager.
+        // The lease is counted from this time. It must be before the report is made and sent, so
+        // that the lease ends here before it ends at the manager.
         let sent = env.now();
         reporter.report(&mut heartbeat);
         let round = async {

@@ -14,8 +14,8 @@ use crate::error::StartError;
 /// A longer file is certainly something else.
 const FILE_BYTES_MAX: u64 = 1024;
 
-/// Reads the file that the setting `key` names. Returns `None` if it is empty: then everyone who reaches the server can
-/// use it.
+/// Reads the file that the setting `key` names. Returns `None` if it is empty: then everyone who
+/// reaches the server can use it.
 ///
 /// # Errors
 /// `Config`

@@ -1,10 +1,11 @@
 //! Where a server keeps its key, and how it gets a new one while it runs (protocol AU5, AU19).
 //!
-//! The key is in the file that the setting `key` names. A server without this setting makes the file `key` in its data
-//! directory when its cluster gets a list. Before that, it stores the keys of the managers beside it.
+//! The key is in the file that the setting `key` names. A server without this setting makes the
+//! file `key` in its data directory when its cluster gets a list. Before that, it stores the keys
+//! of the managers beside it.
 //!
-//! Invariant: a server that has a key knows at each start which keys the managers must have. So it cannot be told by a
-//! stranger that the cluster is open.
+//! Invariant: a server that has a key knows at each start which keys the managers must have. So it
+//! cannot be told by a stranger that the cluster is open.
 
 use std::{
     fmt::Display,
@@ -57,8 +58,9 @@ fn wrong(reason: impl Display) -> StartError {
     }
 }
 
-/// The addresses that the managers have named, and the configured ones. This server may reach a manager only at the
-/// configured address. It is not known which manager answers there, so that address is tried with each key.
+/// The addresses that the managers have named, and the configured ones. This server may reach a
+/// manager only at the configured address. It is not known which manager answers there, so that
+/// address is tried with each key.
 fn with_keys(configured: &[String], named: &[String]) -> Vec<String> {
     let mut addresses = named.to_vec();
     for address in configured {
@@ -103,7 +105,8 @@ impl KeyStore {
     /// Whether the server has made a key in its data directory.
     ///
     /// # Errors
-    /// `Config` if that cannot be found out, or if the key is lost. The server must not start as if its cluster were open.
+    /// `Config` if that cannot be found out, or if the key is lost. The server must not start as if
+    /// its cluster were open.
     pub fn has_made_key(&self) -> Result<bool, StartError> {
         if self.has_setting() || self.data.as_os_str().is_empty() {
             return Ok(false);
@@ -127,7 +130,8 @@ impl KeyStore {
         Ok(has_key)
     }
 
-    /// The key of the server, if it has one. Makes it if the setting names a file that does not exist.
+    /// The key of the server, if it has one. Makes it if the setting names a file that does not
+    /// exist.
     ///
     /// # Errors
     /// `Config`
@@ -165,8 +169,8 @@ impl KeyStore {
         Ok(with_keys(configured, &stored.map_err(wrong)?.mgmtd))
     }
 
-    /// Makes a key in the data directory. `managers` are the addresses of the managers with their keys; a manager has
-    /// them in its log instead.
+    /// Makes a key in the data directory. `managers` are the addresses of the managers with their
+    /// keys; a manager has them in its log instead.
     ///
     /// # Errors
     /// `Config`
@@ -186,7 +190,8 @@ impl KeyStore {
         let (Some(mgmtd), false) = (managers, self.file().exists()) else {
             return read_or_make_key(&self.file());
         };
-        // After a crash at any step, the directory does not look like that of a server that has lost its key.
+        // After a crash at any step, the directory does not look like that of a server that has
+        // lost its key.
         let (first, path) = (
             self.data.join(FIRST_KEY_FILE),
             self.data.join(MANAGERS_FILE),
@@ -262,8 +267,8 @@ impl Keeper {
         }
     }
 
-    /// Replaces the key. The list has the key in the file after each step, so the server may crash at any time. The first
-    /// heartbeat with the new key removes the old one from the list.
+    /// Replaces the key. The list has the key in the file after each step, so the server may crash
+    /// at any time. The first heartbeat with the new key removes the old one from the list.
     async fn renew(&self) -> Result<(), StartError> {
         let (file, next) = (self.store.file(), self.store.next_file());
         let made = next.clone();

@@ -1,10 +1,13 @@
-//! What all server processes have in common: they read a configuration, open a data directory, listen, send heartbeats
-//! to the managers, and shut down in order. Each role, for example the metadata server, adds its own part.
+//! What all server processes have in common: they read a configuration, open a data directory,
+//! listen, send heartbeats to the managers, and shut down in order. Each role, for example the
+//! metadata server, adds its own part.
 //!
-//! `Role` connects a configuration with the function that starts its server. That function opens the role's data, calls
-//! `Starting::listen`, adds its background tasks, and ends with `Starting::run`.
+//! `Role` connects a configuration with the function that starts its server. That function opens
+//! the role's data, calls `Starting::listen`, adds its background tasks, and ends with
+//! `Starting::run`.
 //!
-//! Invariant: this crate depends on no role. The roles pass in everything that differs between them.
+//! Invariant: this crate depends on no role. The roles pass in everything that differs between
+//! them.
 
 mod claim;
 mod data_disk;

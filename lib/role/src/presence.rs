@@ -1,5 +1,6 @@
-//! The heartbeats of a server that needs no lease: a metadata server, for which the store decides what several servers may do at the same
-//! time, or a mover. They put it on the map, where clients find it.
+//! The heartbeats of a server that needs no lease: a metadata server, for which the store decides
+//! what several servers may do at the same time, or a mover. They put it on the map, where clients
+//! find it.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ impl Reporter for Presence {
         let map = self.routing.current();
         (heartbeat.routing_version, heartbeat.cluster) = (map.version, map.cluster);
         heartbeat.disks = self.disk.report();
-        // While the map names no holder, a leader needs this to tell a replaced process from a new one (ADR 0077).
+        // While the map names no holder, a leader needs this to tell a replaced process from a new
+        // one (ADR 0077).
         let is_unclaimed = map
             .nodes
             .get(&heartbeat.node)

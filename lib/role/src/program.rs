@@ -1,4 +1,5 @@
-//! The `main` function of a server that is a program of its own. `penstock` starts such a program in its place.
+//! The `main` function of a server that is a program of its own. `penstock` starts such a program
+//! in its place.
 
 use std::{error::Error, io::Write as _, path::PathBuf, process::ExitCode};
 

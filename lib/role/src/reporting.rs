@@ -79,7 +79,8 @@ pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Setti
     }
 }
 
-/// Writes the managers into the file of this server. A manager writes them into that of its first operator.
+/// Writes the managers into the file of this server. A manager writes them into that of its first
+/// operator.
 async fn follow<R: Role>(env: &Env, settings: &Settings<R>, kind: NodeKind, group: Vec<String>) {
     let file = settings.file.clone().map(|file| match kind {
         NodeKind::Mgmtd => file.with_file_name(settings::OPERATOR_FILE),

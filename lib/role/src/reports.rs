@@ -1,5 +1,5 @@
-//! The reports of a server to the managers, whose replies have its settings (protocol OP24, OP29). They are separate from heartbeats, so
-//! that no lease waits for them.
+//! The reports of a server to the managers, whose replies have its settings (protocol OP24, OP29).
+//! They are separate from heartbeats, so that no lease waits for them.
 
 use std::{fmt, sync::Arc, time::Duration};
 

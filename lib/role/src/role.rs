@@ -24,8 +24,8 @@ pub trait Role: Config + Send + 'static {
     const NAME: &'static str;
     /// The role in messages, for example "the metadata server".
     const DESCRIPTION: &'static str;
-    /// The keys that the managers may set, and that apply at once; `log` is one for every role. A name that ends with a dot stands
-    /// for all keys below it.
+    /// The keys that the managers may set, and that apply at once; `log` is one for every role. A
+    /// name that ends with a dot stands for all keys below it.
     const LIVE_KEYS: &'static [&'static str];
     /// The keys that the managers may set, and that apply after a restart, like `log_format`. All
     /// others can only be in the file of the server.

@@ -11,7 +11,8 @@ use futures::future::BoxFuture;
 
 use crate::{reporting, role::Role, running::Running, settings::Settings};
 
-/// How long the other parts of a server may take to end after one has failed. They may wait for that part forever.
+/// How long the other parts of a server may take to end after one has failed. They may wait for
+/// that part forever.
 const END_LIMIT: Duration = Duration::from_secs(30);
 
 /// Why a server does not start or has ended.
@@ -33,7 +34,8 @@ pub enum RunError {
     Failed(&'static str),
 }
 
-/// Serves until the process gets SIGTERM or SIGINT. Only after SIGTERM does the server hand its work over first.
+/// Serves until the process gets SIGTERM or SIGINT. Only after SIGTERM does the server hand its
+/// work over first.
 ///
 /// # Errors
 /// See `RunError`.
@@ -107,7 +109,8 @@ pub(crate) async fn run_with<R: Role>(
     }
 }
 
-/// Waits for the end of a server that shuts down because a part of it failed. Returns the error of the process.
+/// Waits for the end of a server that shuts down because a part of it failed. Returns the error of
+/// the process.
 async fn end_failed(env: &Env, running: Running, description: &'static str) -> RunError {
     if env.timeout(END_LIMIT, running.join()).await.is_err() {
         tracing::error!(

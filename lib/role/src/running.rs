@@ -60,7 +60,8 @@ impl Running {
         self
     }
 
-    /// Hands the work of this server over to others, so that its shutdown causes no long pause (protocol OP16).
+    /// Hands the work of this server over to others, so that its shutdown causes no long pause
+    /// (protocol OP16).
     pub async fn leave(&mut self) {
         if let Some(Leaving(leave)) = self.leaving.take() {
             leave().await;

@@ -1,6 +1,8 @@
-//! The settings of a server: those of its file, and those that the managers deliver (protocol OP29). The file takes precedence.
+//! The settings of a server: those of its file, and those that the managers deliver
+//! (protocol OP29). The file takes precedence.
 //!
-//! A server keeps the delivered values that it has accepted in its data directory, so that it starts with them without a manager.
+//! A server keeps the delivered values that it has accepted in its data directory, so that it
+//! starts with them without a manager.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +26,8 @@ use crate::role::Role;
 const KEPT_FILE: &str = "SETTINGS";
 /// The cluster file of the first operator, beside the configuration of the first manager.
 pub const OPERATOR_FILE: &str = "admin.toml";
-/// A server finds the managers of `mgmtd` in the map, and only a storage node knows whether it has taken its `disks`.
+/// A server finds the managers of `mgmtd` in the map, and only a storage node knows whether it has
+/// taken its `disks`.
 const FOLLOWED_KEYS: [&str; 2] = ["mgmtd", "disks"];
 
 /// Combines the file of a server with the values that the managers deliver.
@@ -163,7 +166,8 @@ fn with<R: Role>(table: &Table, name: &str, value: &str) -> Result<Table, String
 }
 
 impl<R: Role> Settings<R> {
-    /// Reads the file of a server, if it has one, and the values that it has kept. Also returns the resulting configuration. Blocks.
+    /// Reads the file of a server, if it has one, and the values that it has kept. Also returns the
+    /// resulting configuration. Blocks.
     ///
     /// # Errors
     /// When the file cannot be read, or is not valid.
@@ -204,7 +208,8 @@ impl<R: Role> Settings<R> {
         Ok(())
     }
 
-    /// The keys that have changed in the file since the start, and that the server does not use yet.
+    /// The keys that have changed in the file since the start, and that the server does not use
+    /// yet.
     pub(crate) fn awaiting_restart(&self) -> Vec<String> {
         if self.local == self.first {
             return Vec::new();

@@ -1,7 +1,8 @@
 //! The start and the end of a server.
 //!
 //! Order of the start: the admin port, the port for requests, the background tasks.
-//! Order of the end: the requests in progress are answered, the tasks end, the role closes its data.
+//! Order of the end: the requests in progress are answered, the tasks end, the role closes its
+//! data.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -42,8 +43,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Addresses<'a> {
     /// The address for requests.
     pub listen: &'a str,
-    /// The addresses that other processes are told. If this is empty, they are told the address on which the server
-    /// listens.
+    /// The addresses that other processes are told. If this is empty, they are told the address on
+    /// which the server listens.
     pub advertise: &'a [String],
     /// The address of the admin port.
     pub admin: &'a str,
@@ -112,8 +113,8 @@ struct Supervised {
 }
 
 impl Starting {
-    /// Opens the admin port and the port for requests. The caller must have registered in `readiness` what is not ready
-    /// yet.
+    /// Opens the admin port and the port for requests. The caller must have registered in
+    /// `readiness` what is not ready yet.
     ///
     /// # Errors
     /// `Admin` and `Listen`.
@@ -202,13 +203,14 @@ impl Starting {
         self.reports = Some(reports);
     }
 
-    /// Aborts tasks that have not ended this long after the last request. Every task of the role must tolerate this.
+    /// Aborts tasks that have not ended this long after the last request. Every task of the role
+    /// must tolerate this.
     pub fn limit_tasks(&mut self, limit: Duration) {
         self.task_limit = Some(limit);
     }
 
-    /// Starts a task that the server needs until shutdown. If it ends earlier, the server shuts down, because it could
-    /// not work correctly any more.
+    /// Starts a task that the server needs until shutdown. If it ends earlier, the server shuts
+    /// down, because it could not work correctly any more.
     pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.supervise(self.env.spawn(name, task), true);
     }
@@ -221,14 +223,16 @@ impl Starting {
         self.supervise(task, false);
     }
 
-    /// Waits for these tasks as well when the server ends. If one of them panics, the server shuts down.
+    /// Waits for these tasks as well when the server ends. If one of them panics, the server shuts
+    /// down.
     pub fn add(&mut self, tasks: impl IntoIterator<Item = Task<()>>) {
         for task in tasks {
             self.supervise(task, false);
         }
     }
 
-    /// Shuts the server down if the task panics, or if it ends early although it `runs_until_shutdown`.
+    /// Shuts the server down if the task panics, or if it ends early although it
+    /// `runs_until_shutdown`.
     fn supervise(&mut self, task: Task<()>, runs_until_shutdown: bool) {
         let (name, aborter, shutdown) = (task.name(), task.aborter(), self.shutdown.clone());
         let supervisor = self.env.spawn("supervisor", async move {
@@ -248,7 +252,8 @@ impl Starting {
         });
     }
 
-    /// Prepares the claim of the node id. The server shuts down when it finds that another process has the id.
+    /// Prepares the claim of the node id. The server shuts down when it finds that another process
+    /// has the id.
     pub fn claim(
         &mut self,
         node: NodeId,
@@ -279,7 +284,8 @@ impl Starting {
         self.claim.insert(handle).clone()
     }
 
-    /// Sends the heartbeats of this node; for `spawn`. After `claim`, they begin when the server has the id.
+    /// Sends the heartbeats of this node; for `spawn`. After `claim`, they begin when the server
+    /// has the id.
     pub fn heartbeats<R: Reporter>(
         &self,
         node: NodeId,
@@ -322,8 +328,9 @@ impl Starting {
         )
     }
 
-    /// Lets the server run until shutdown. `close` runs last, when all tasks have ended. It must tolerate requests that
-    /// still use the role's data: those that take longer than `drain_ms_max` after the shutdown.
+    /// Lets the server run until shutdown. `close` runs last, when all tasks have ended. It must
+    /// tolerate requests that still use the role's data: those that take longer than `drain_ms_max`
+    /// after the shutdown.
     pub fn run(self, close: impl Future<Output = ()> + Send + 'static) -> Running {
         let (address, admin_address) = (self.server.address(), self.admin_address);
         tracing::info!(address, %admin_address, "listening");

@@ -1,4 +1,5 @@
-//! The content of the file `MAP`, which storage nodes write, and from which managers can be recovered (protocol RM1, RM3).
+//! The content of the file `MAP`, which storage nodes write, and from which managers can be
+//! recovered (protocol RM1, RM3).
 
 use std::{fs, io, path::Path};
 

@@ -1,5 +1,6 @@
-//! Who may use a cluster (protocol section 15). The managers' log lists every process and person that may connect, each
-//! with its public key and a role. The role decides which methods it may call (`rpc::Rpc::CALLERS`).
+//! Who may use a cluster (protocol section 15). The managers' log lists every process and person
+//! that may connect, each with its public key and a role. The role decides which methods it may
+//! call (`rpc::Rpc::CALLERS`).
 
 use std::str::FromStr;
 
@@ -24,7 +25,8 @@ pub enum Role {
     Mover,
     /// A mount, or a program that uses the library.
     Client,
-    /// A person who may look at the state of the cluster, but neither use files nor change anything.
+    /// A person who may look at the state of the cluster, but neither use files nor change
+    /// anything.
     Viewer,
     /// An operator, who may do everything.
     Admin,
@@ -133,12 +135,14 @@ pub struct Principal {
     pub role: Role,
     /// The node that it is; only for servers. It can register no other node.
     pub node: Option<NodeId>,
-    /// The key is that of an invitation. With it, a process can only join, which replaces the key by its own.
+    /// The key is that of an invitation. With it, a process can only join, which replaces the key
+    /// by its own.
     pub invited: bool,
 }
 
 impl Principal {
-    /// Whether this is an invitation for any number of servers (protocol AU23). Each gets its node id when it joins.
+    /// Whether this is an invitation for any number of servers (protocol AU23). Each gets its node
+    /// id when it joins.
     pub fn is_standing_invitation(&self) -> bool {
         self.invited && self.role.node_kind().is_some() && self.node.is_none()
     }

@@ -1,4 +1,5 @@
-//! Capabilities: a metadata server's statement that a client may read or write the chunks of one file (protocol AU12 to AU14).
+//! Capabilities: a metadata server's statement that a client may read or write the chunks of one
+//! file (protocol AU12 to AU14).
 
 use std::fmt;
 
@@ -52,14 +53,16 @@ pub struct Capability {
     pub tag: [u8; 16],
 }
 
-/// The secret with which servers make and check capabilities. The leading manager replaces it regularly. It is never stored.
+/// The secret with which servers make and check capabilities. The leading manager replaces it
+/// regularly. It is never stored.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     /// Chosen at random. It is not secret.
     pub id: [u8; 4],
     /// The key of the hash.
     pub key: [u8; 32],
-    /// The version of the list in which rights were last taken away when it was made. It ends the secrets with a lower one.
+    /// The version of the list in which rights were last taken away when it was made. It ends the
+    /// secrets with a lower one.
     pub generation: RoutingVersion,
 }
 

@@ -1,12 +1,13 @@
-//! CRC32C checksums (Castagnoli; RFC 3720 appendix B.4) of payloads on the wire, blocks on disk, and headers.
+//! CRC32C checksums (Castagnoli; RFC 3720 appendix B.4) of payloads on the wire, blocks on disk,
+//! and headers.
 
 use std::fmt;
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
 
-/// From this length on, the widest vector instructions of the processor are used. They are two to three times as fast,
-/// but have a higher start cost.
+/// From this length on, the widest vector instructions of the processor are used. They are two to
+/// three times as fast, but have a higher start cost.
 const WIDE_FROM: usize = 1024;
 
 /// The CRC32C of some bytes.
@@ -36,7 +37,8 @@ impl Checksum {
     /// The checksum of what `self` covers followed by the `length` bytes that `next` covers.
     #[must_use]
     pub fn combine(self, next: Checksum, length: usize) -> Self {
-        // Appending n bytes multiplies the checksum by x^(8n). The libraries build matrices for this.
+        // Appending n bytes multiplies the checksum by x^(8n). The libraries build matrices for
+        // this.
         let (mut product, mut power, mut rest) = (self.0, 1 << (31 - 8), length);
         while rest > 0 {
             if rest & 1 == 1 {

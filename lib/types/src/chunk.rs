@@ -10,7 +10,8 @@ use crate::{
     version::{ChainVersion, ChunkVersion},
 };
 
-/// New chunks may use this percentage of a disk (protocol E8). The rest is reserved for updates of existing chunks.
+/// New chunks may use this percentage of a disk (protocol E8). The rest is reserved for updates of
+/// existing chunks.
 pub const NEW_CHUNK_PERCENT: u64 = 98;
 
 /// The id of a chunk. The order of ids keeps the chunks of a file together.
@@ -26,7 +27,8 @@ impl ChunkId {
     /// The length of the encoded form.
     pub const ENCODED_LENGTH: usize = 12;
 
-    /// The record that says on each chain whether a layer is sealed. No file has this chunk (protocol LY4).
+    /// The record that says on each chain whether a layer is sealed. No file has this chunk
+    /// (protocol LY4).
     pub fn marker(layer: InodeId) -> Self {
         Self::all_of(layer)
     }
@@ -117,7 +119,8 @@ pub struct ChunkMeta {
     pub pending: Option<PendingMeta>,
 }
 
-/// A hash of the records of all chunks of a target that has no pending version. Targets with the same digest have the same chunks (protocol S6).
+/// A hash of the records of all chunks of a target that has no pending version. Targets with the
+/// same digest have the same chunks (protocol S6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentDigest(pub [u8; 16]);
 

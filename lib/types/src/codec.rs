@@ -1,6 +1,6 @@
-//! Versioned encodings: a version of two bytes (little-endian), followed by postcard (specification:
-//! postcard.jamesmunns.com/wire-format). When a stored type changes, its version is increased.
-//! Any other version is refused (ADR 0052).
+//! Versioned encodings: a version of two bytes (little-endian), followed by postcard
+//! (specification: postcard.jamesmunns.com/wire-format). When a stored type changes, its version is
+//! increased. Any other version is refused (ADR 0052).
 //!
 //! A type implements `Versioned` in its own module.
 
@@ -70,7 +70,8 @@ pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T, DecodeError> {
     })
 }
 
-/// Encodes `value` without a version. This is for bodies whose version is sent separately (RPC frames).
+/// Encodes `value` without a version. This is for bodies whose version is sent separately (RPC
+/// frames).
 ///
 /// # Panics
 /// Like `encode`.
@@ -88,8 +89,8 @@ pub fn append_body<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
     postcard::to_extend(value, bytes).expect("types of this crate have known lengths")
 }
 
-/// Decodes the output of `encode_body`. Additional bytes are refused, because they would be fields that this release
-/// does not know.
+/// Decodes the output of `encode_body`. Additional bytes are refused, because they would be fields
+/// that this release does not know.
 ///
 /// # Errors
 /// When the encoding is incomplete, damaged, or followed by other bytes.

@@ -1,6 +1,7 @@
 //! What requests and replies carry besides the types of their method.
 //!
-//! Most requests of a mount set one of these fields, so they are not `Rare`: the usual values need no allocation.
+//! Most requests of a mount set one of these fields, so they are not `Rare`: the usual values need
+//! no allocation.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,12 +10,14 @@ use crate::{capability::Capability, codec, extension::Extensions, id::InodeId, l
 /// The end of each `Caller`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFields {
-    /// For a metadata server: the client's term. Only in this term does it get leases (protocol UN4).
+    /// For a metadata server: the client's term. Only in this term does it get leases
+    /// (protocol UN4).
     pub term: Option<u64>,
-    /// For a metadata server: an earlier attempt of the request may still be under way (protocol N2).
+    /// For a metadata server: an earlier attempt of the request may still be under way
+    /// (protocol N2).
     pub is_repeated: bool,
-    /// In a read of chunks: the client compares the bytes with their checksum, and reads them again without this flag if
-    /// they differ. So the storage node need not look at them (protocol ZC4).
+    /// In a read of chunks: the client compares the bytes with their checksum, and reads them again
+    /// without this flag if they differ. So the storage node need not look at them (protocol ZC4).
     pub client_verifies: bool,
     /// In a read of chunks: a bit for each range whose layer is frozen (protocol LY9).
     pub frozen: Option<Box<[u64; 4]>>,
@@ -40,7 +43,8 @@ pub struct ReplyFields {
     pub except: Vec<Fact>,
     /// For a client with a grant: capabilities for the files in the response (protocol AU12).
     pub capabilities: Vec<(InodeId, Capability)>,
-    /// For a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the server (protocol LE12).
+    /// For a `Follow`: when the request has arrived, in nanoseconds since 1970 on the clock of the
+    /// server (protocol LE12).
     pub heard_ns: Option<u64>,
     /// The fields of later releases.
     pub extensions: Extensions,

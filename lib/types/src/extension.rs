@@ -1,10 +1,12 @@
-//! Optional fields, with which records and messages grow without a new format (protocol OP30, `docs/internals/format/extensions.md`).
+//! Optional fields, with which records and messages grow without a new format (protocol OP30,
+//! `docs/internals/format/extensions.md`).
 //!
-//! postcard has no optional fields. So inodes, layouts, chains, nodes, heartbeats and the envelopes of requests and replies end with
-//! `Extensions`: a list of tags with their bytes. A program keeps the tags that it does not know when it writes a record again.
+//! postcard has no optional fields. So inodes, layouts, chains, nodes, heartbeats and the envelopes
+//! of requests and replies end with `Extensions`: a list of tags with their bytes. A program keeps
+//! the tags that it does not know when it writes a record again.
 //!
-//! **A program must call `Extensions::check` before it acts on a record.** A tag that changes the meaning of other fields names the
-//! first release that knows it, and older ones refuse the record.
+//! **A program must call `Extensions::check` before it acts on a record.** A tag that changes the
+//! meaning of other fields names the first release that knows it, and older ones refuse the record.
 
 use std::{fmt, marker::PhantomData, sync::Arc};
 
@@ -29,8 +31,8 @@ impl fmt::Display for Release {
     }
 }
 
-/// The numbers of the tags that this release knows, as in `docs/internals/format/extensions.md`. All that the first
-/// release needs is an ordinary field.
+/// The numbers of the tags that this release knows, as in `docs/internals/format/extensions.md`.
+/// All that the first release needs is an ordinary field.
 const KNOWN: &[u16] = &[];
 
 /// Names an extension whose value is a `T`.
@@ -144,7 +146,8 @@ impl Extensions {
     /// The value of a tag, if the list has it.
     ///
     /// # Errors
-    /// When the value is no `T`. The record is damaged then, and must not be used as if it had no such tag.
+    /// When the value is no `T`. The record is damaged then, and must not be used as if it had no
+    /// such tag.
     pub fn get<T: DeserializeOwned>(&self, tag: &Tag<T>) -> Result<Option<T>, DecodeError> {
         let found = self
             .find(tag.number)
@@ -204,7 +207,8 @@ impl<'de> Deserialize<'de> for Extensions {
     }
 }
 
-/// Stops at the first entry that is too much, so that a long message does not become a list of many times its size.
+/// Stops at the first entry that is too much, so that a long message does not become a list of many
+/// times its size.
 struct ListVisitor;
 
 impl<'de> serde::de::Visitor<'de> for ListVisitor {

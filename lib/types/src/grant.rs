@@ -1,4 +1,5 @@
-//! What the key of a mount or of a program allows (protocol AU8). Servers enforce it, so it also limits a machine that an attacker controls.
+//! What the key of a mount or of a program allows (protocol AU8). Servers enforce it, so it also
+//! limits a machine that an attacker controls.
 
 use std::{fmt, str::FromStr};
 
@@ -50,7 +51,8 @@ impl FromStr for Account {
     }
 }
 
-/// A directory that is separate from the rest of the file system, with everything below it (protocol AU21).
+/// A directory that is separate from the rest of the file system, with everything below it
+/// (protocol AU21).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tree {
     /// The directory.
@@ -59,7 +61,8 @@ pub struct Tree {
     pub path: String,
 }
 
-/// The limits of a key with the role `client`. A key without a grant can use all files, as any user.
+/// The limits of a key with the role `client`. A key without a grant can use all files, as any
+/// user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The users that requests may name.
@@ -93,7 +96,8 @@ impl Grant {
         self.tree.as_ref().map_or(ROOT_INODE, |tree| tree.top)
     }
 
-    /// Whether an inode belongs to the part of the file system that the client sees. That includes the trees inside of its own.
+    /// Whether an inode belongs to the part of the file system that the client sees. That includes
+    /// the trees inside of its own.
     pub fn covers(&self, inode: &Inode) -> bool {
         let top = self.tree.as_ref().map(|tree| tree.top);
         top.is_none() || top == inode.tree || top == inode.outer_tree()

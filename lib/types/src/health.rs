@@ -55,38 +55,44 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// The managers have an older map than the storage nodes. No other check of the managers is shown then.
+    /// The managers have an older map than the storage nodes. No other check of the managers is
+    /// shown then.
     MapBehind = "map-behind", Error;
-    /// No target of a chain serves. Programs that use its files wait. If only some of the nodes that served last have returned, they
-    /// wait 30 s for the others.
+    /// No target of a chain serves. Programs that use its files wait. If only some of the nodes
+    /// that served last have returned, they wait 30 s for the others.
     ChainUnavailable = "chain-unavailable", Error;
-    /// Too few members of a group serve to decode its stripes. Programs that read its coded files wait, and then get EIO.
+    /// Too few members of a group serve to decode its stripes. Programs that read its coded files
+    /// wait, and then get EIO.
     GroupUnavailable = "group-unavailable", Error;
     /// No metadata server is alive.
     MetaUnavailable = "meta-unavailable", Error;
-    /// A metadata server cannot use its store: FoundationDB or the chain of the log does not answer, or its disk has failed.
+    /// A metadata server cannot use its store: FoundationDB or the chain of the log does not
+    /// answer, or its disk has failed.
     MetaStoreFailed = "meta-store-failed", Error;
-    /// A disk has refused data, and still has no space for it. Other programs may have filled its file system. Or a metadata server
-    /// refuses changes for lack of space.
+    /// A disk has refused data, and still has no space for it. Other programs may have filled its
+    /// file system. Or a metadata server refuses changes for lack of space.
     DiskRefusing = "disk-refusing", Error;
-    /// A read or the scrub has found a damaged chunk, and no other replica could repair it. A restart of the node forgets this until it
-    /// is found again.
+    /// A read or the scrub has found a damaged chunk, and no other replica could repair it. A
+    /// restart of the node forgets this until it is found again.
     DataDamaged = "data-damaged", Warning;
     /// There are no chains.
     ChainsNone = "chains-none", Warning;
     /// A chain has fewer replicas than it should have.
     ChainIncomplete = "chain-incomplete", Warning;
-    /// A member of a group does not serve. Its shards are decoded for each read, and no new file is coded there.
+    /// A member of a group does not serve. Its shards are decoded for each read, and no new file is
+    /// coded there.
     GroupIncomplete = "group-incomplete", Warning;
     /// A server sends no heartbeats.
     NodeAway = "node-away", Warning;
     /// A server has missed some heartbeats.
     NodeLate = "node-late", Warning;
-    /// A storage node has failed and returned several times within minutes. It runs, and is taken back after a pause.
+    /// A storage node has failed and returned several times within minutes. It runs, and is taken
+    /// back after a pause.
     NodeFlapping = "node-flapping", Warning;
     /// A disk has had an I/O error, or is not mounted.
     DiskFailed = "disk-failed", Warning;
-    /// The operations of a disk take five times as long as on the typical disk and more than 20 ms, or one has run for 2 s.
+    /// The operations of a disk take five times as long as on the typical disk and more than 20 ms,
+    /// or one has run for 2 s.
     DiskSlow = "disk-slow", Warning;
     /// The fullest disk is above 85 %.
     DiskNearlyFull = "disk-nearly-full", Warning;
@@ -96,15 +102,19 @@ kinds! {
     ServerDiskFull = "server-disk-full", Warning;
     /// A storage node cannot write the file `MAP` into its data directory.
     MapNotStored = "map-not-stored", Warning;
-    /// A storage node cannot reach one that it should resync, or for 10 to 20 s a client has not reached a server that is alive.
+    /// A storage node cannot reach one that it should resync, or for 10 to 20 s a client has not
+    /// reached a server that is alive.
     LinkCut = "link-cut", Warning;
-    /// For 10 s, each round trip between two storage nodes has taken five times as long as is typical, and more than 20 ms.
+    /// For 10 s, each round trip between two storage nodes has taken five times as long as is
+    /// typical, and more than 20 ms.
     LinkSlow = "link-slow", Warning;
     /// FoundationDB throttles: a transaction waits for more than 0.25 s before it can begin.
     MetaThrottled = "meta-throttled", Warning;
-    /// In the last ten minutes, metadata servers have retired one that still ran. They could not reach it, or it was suspended.
+    /// In the last ten minutes, metadata servers have retired one that still ran. They could not
+    /// reach it, or it was suspended.
     MetaRetired = "meta-retired", Warning;
-    /// A request has failed because of a bug in a server. The warning stays until that server restarts.
+    /// A request has failed because of a bug in a server. The warning stays until that server
+    /// restarts.
     RequestPanicked = "request-panicked", Warning;
     /// A server has refused a setting.
     SettingRefused = "setting-refused", Warning;
@@ -138,14 +148,16 @@ kinds! {
     UploadFailing = "upload-failing", Warning;
     /// Programs write a directory faster than it is uploaded.
     UploadBehind = "upload-behind", Warning;
-    /// Threads do the I/O of a disk, because io_uring is not available or not wanted. That needs more CPU.
+    /// Threads do the I/O of a disk, because io_uring is not available or not wanted. That needs
+    /// more CPU.
     DiskThreads = "disk-threads", Note;
     /// A fileset lacks a snapshot of its schedule, or files have left its trash early.
     FilesetFailing = "fileset-failing", Warning;
 }
 
 impl Kind {
-    /// Those that the managers check. Only `penstock status` checks the others, because it asks the metadata servers.
+    /// Those that the managers check. Only `penstock status` checks the others, because it asks the
+    /// metadata servers.
     pub fn of_managers() -> impl Iterator<Item = Self> {
         let others = [
             Self::MetaUnreachable,
@@ -161,7 +173,8 @@ impl Kind {
     }
 }
 
-/// Something that an operator should know. It disappears with its cause. The JSON form is a stable interface.
+/// Something that an operator should know. It disappears with its cause. The JSON form is a stable
+/// interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// The kind, for example `node-away`. See [`Kind`].
@@ -179,7 +192,8 @@ pub struct Check {
 /// Something that has happened in the cluster (protocol OP32). The JSON form is a stable interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When, in nanoseconds since 1970 on the clock of the leader. Each event has a later time than the one before.
+    /// When, in nanoseconds since 1970 on the clock of the leader. Each event has a later time than
+    /// the one before.
     pub at_ns: u64,
     /// The id of a check, `job` or `leader`.
     pub kind: String,

@@ -43,19 +43,22 @@ ids! {
     SessionId(u128);
     /// The owner of an advisory lock: a process or an open file. Unique per client.
     LockOwner(u64);
-    /// A channel of a client for updates of chunks, or for changes of metadata. Its requests take effect exactly once.
+    /// A channel of a client for updates of chunks, or for changes of metadata. Its requests take
+    /// effect exactly once.
     ChannelId(u16);
     /// The position in a channel. Increases by one with each update.
     ChannelSeq(u64);
     /// Chosen at random whenever a process starts, so that others notice a restart.
     BootId(u64);
-    /// The lock of one data directory in one running kernel. No two processes that run at the same time have the same one.
+    /// The lock of one data directory in one running kernel. No two processes that run at the same
+    /// time have the same one.
     DirectoryLockId(u128);
     /// A metadata server from its start until it ends or is retired (protocol MS7). Random.
     ProcessId(u128);
 }
 
-/// Ids that are chosen at random once and never change. They are displayed as 32 hexadecimal digits.
+/// Ids that are chosen at random once and never change. They are displayed as 32 hexadecimal
+/// digits.
 macro_rules! lasting_ids {
     ($($(#[$doc:meta])* $name:ident;)*) => {$(
         $(#[$doc])*
@@ -82,12 +85,13 @@ macro_rules! lasting_ids {
 }
 
 lasting_ids! {
-    /// A cluster. Chosen when its first manager is bootstrapped. Everything that belongs to the cluster stores this id.
+    /// A cluster. Chosen when its first manager is bootstrapped. Everything that belongs to the
+    /// cluster stores this id.
     ClusterId;
     /// One SSD, independent of the node that it is in. Chosen when a node first uses the disk.
     DiskId;
-    /// A namespace: one directory tree. Chosen when the root directory is created. The store of the namespace has this
-    /// id.
+    /// A namespace: one directory tree. Chosen when the root directory is created. The store of the
+    /// namespace has this id.
     NamespaceId;
 }
 
@@ -104,9 +108,9 @@ impl ClientId {
 }
 
 impl RequestId {
-    /// The id of request `number` [at most 2^48] in `channel`. A channel has one request under way, and its numbers
-    /// increase. So a server that stores the last result of a channel can answer a retry, and recognizes older
-    /// requests, which are finished (protocol N2).
+    /// The id of request `number` [at most 2^48] in `channel`. A channel has one request under way,
+    /// and its numbers increase. So a server that stores the last result of a channel can answer a
+    /// retry, and recognizes older requests, which are finished (protocol N2).
     pub const fn new(channel: ChannelId, number: u64) -> Self {
         Self((number << 16) | channel.0 as u64)
     }
@@ -119,8 +123,9 @@ impl RequestId {
 }
 
 impl InodeId {
-    /// The bit that the ids of the files of data sets have, and no others. By it, storage nodes know which chunks are only a cache (protocol
-    /// DS10). These ids are still exact as floating-point numbers, which JSON uses.
+    /// The bit that the ids of the files of data sets have, and no others. By it, storage nodes
+    /// know which chunks are only a cache (protocol DS10). These ids are still exact as
+    /// floating-point numbers, which JSON uses.
     pub const CACHED: u64 = 1 << 52;
 
     /// Whether the chunks of this file can be fetched from a bucket again.

@@ -51,8 +51,8 @@ pub fn parse_key(text: &str) -> Result<[u8; 32], ParseKeyError> {
     Ok(bytes)
 }
 
-/// Splits the address of a server, `host:port` or `host:port#KEY`, into the part that is connected to and the key that
-/// the server must have.
+/// Splits the address of a server, `host:port` or `host:port#KEY`, into the part that is connected
+/// to and the key that the server must have.
 ///
 /// # Errors
 /// When there is a `#`, but no key after it.
@@ -73,8 +73,8 @@ pub fn without_key(address: &str) -> &str {
     address.split_once('#').map_or(address, |(host, _)| host)
 }
 
-/// Host and port of one address with the key of another one, if that has a key. For a server that has moved, or has a new
-/// key.
+/// Host and port of one address with the key of another one, if that has a key. For a server that
+/// has moved, or has a new key.
 pub fn at_with_key_of(host: &str, keyed: &str) -> String {
     match keyed.split_once('#') {
         Some((_, key)) => format!("{}#{key}", without_key(host)),

@@ -1,7 +1,8 @@
-//! The data types that all parts of Penstock share. They are plain data: no I/O, no async, no clock.
+//! The data types that all parts of Penstock share. They are plain data: no I/O, no async, no
+//! clock.
 //!
-//! All messages and all stored records consist of them. Their encodings are versioned (`codec`) and checked by tests
-//! that compare bytes.
+//! All messages and all stored records consist of them. Their encodings are versioned (`codec`) and
+//! checked by tests that compare bytes.
 
 #![warn(missing_docs, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 

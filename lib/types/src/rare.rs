@@ -1,7 +1,8 @@
-//! Fields that few records of a kind have. They share one allocation, so the other records pay one pointer in memory and
-//! one byte in their encoding.
+//! Fields that few records of a kind have. They share one allocation, so the other records pay one
+//! pointer in memory and one byte in their encoding.
 //!
-//! Invariant: fields that were set and cleared again compare, hash and encode like fields that were never set.
+//! Invariant: fields that were set and cleared again compare, hash and encode like fields that were
+//! never set.
 
 use std::{
     hash::{Hash, Hasher},
@@ -17,8 +18,8 @@ pub trait RareFields: Clone + Eq + 'static {
     const NONE: &'static Self;
 }
 
-/// Reads like a `T`, and is encoded like an `Option<T>`. A clone allocates nothing, because caches clone inodes and
-/// layouts for each request.
+/// Reads like a `T`, and is encoded like an `Option<T>`. A clone allocates nothing, because caches
+/// clone inodes and layouts for each request.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(transparent)]
 pub struct Rare<T>(Option<Arc<T>>);

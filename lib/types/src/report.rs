@@ -1,4 +1,5 @@
-//! What servers tell the leading manager besides their heartbeats (protocol OP24, OP29). No lease depends on it.
+//! What servers tell the leading manager besides their heartbeats (protocol OP24, OP29). No lease
+//! depends on it.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +30,8 @@ pub struct ServerReport {
 /// What a server has measured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measurements {
-    /// The shortest of the last round trips to each storage node to which it forwards updates, in microseconds.
+    /// The shortest of the last round trips to each storage node to which it forwards updates, in
+    /// microseconds.
     pub round_trips: Vec<(NodeId, u64)>,
     /// Some of the damaged chunks that it could not repair from another replica.
     pub damaged: Vec<ChunkId>,
@@ -56,9 +58,11 @@ pub struct MetaState {
     pub clients: u32,
     /// Why it cannot use its store.
     pub store_failure: Option<String>,
-    /// How much longer than an urgent read an ordinary one has taken, in milliseconds. It rises when FoundationDB throttles.
+    /// How much longer than an urgent read an ordinary one has taken, in milliseconds. It rises
+    /// when FoundationDB throttles.
     pub throttled_ms: u32,
-    /// How often other servers have retired it in the last ten minutes although it ran (protocol MS7).
+    /// How often other servers have retired it in the last ten minutes although it ran
+    /// (protocol MS7).
     pub retirements: u32,
 }
 

@@ -1,9 +1,9 @@
-//! The requests and replies between processes. There is one file per service. Each method is a type that implements
-//! `Rpc`, so clients and servers always use the same types.
+//! The requests and replies between processes. There is one file per service. Each method is a type
+//! that implements `Rpc`, so clients and servers always use the same types.
 //!
-//! Bodies are encoded with postcard. A message grows by an extension; any other change needs a new version of the wire protocol (protocol OP20, OP30).
-//! A body contains no bulk data: it
-//! refers to buffers by `BulkIndex`, and the transport moves them (protocol section 10).
+//! Bodies are encoded with postcard. A message grows by an extension; any other change needs a new
+//! version of the wire protocol (protocol OP20, OP30). A body contains no bulk data: it refers to
+//! buffers by `BulkIndex`, and the transport moves them (protocol section 10).
 
 pub mod access;
 pub mod backup;
@@ -85,15 +85,17 @@ pub struct Caller {
     pub request: RequestId,
     /// The user on whose behalf the request is sent.
     pub identity: Identity,
-    /// The grant of the client's key, if it has one. It is never sent: the server sets it, and applies it to `identity` (protocol AU8).
+    /// The grant of the client's key, if it has one. It is never sent: the server sets it, and
+    /// applies it to `identity` (protocol AU8).
     #[serde(skip)]
     pub grant: Option<Arc<Grant>>,
     /// What else the server has to know about the request.
     pub fields: RequestFields,
 }
 
-/// Refers to a buffer that belongs to a request: the n-th source (data sent to the server) or the n-th destination
-/// (data that the server writes to the client's memory). Sources and destinations are numbered separately.
+/// Refers to a buffer that belongs to a request: the n-th source (data sent to the server) or the
+/// n-th destination (data that the server writes to the client's memory). Sources and destinations
+/// are numbered separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BulkIndex(pub u16);

@@ -1,7 +1,7 @@
 //! The error of a request: a code, a message for people, and whether to retry.
 //!
-//! Each service has its own range of codes, and codes are never reused. Programs decide by the code, never by the
-//! message. `StatusCode::retry` is the default reaction to a code.
+//! Each service has its own range of codes, and codes are never reused. Programs decide by the
+//! code, never by the message. `StatusCode::retry` is the default reaction to a code.
 
 use std::{fmt, time::Duration};
 
@@ -66,7 +66,8 @@ status_codes! {
     Unsupported = 4, Retry::Never;
     /// The deadline passed. The request may or may not have taken effect.
     DeadlineExceeded = 5, SOON;
-    /// The peer could not be reached or the connection broke. The request may or may not have taken effect.
+    /// The peer could not be reached or the connection broke. The request may or may not have taken
+    /// effect.
     Unreachable = 6, Retry::AfterRefresh;
     /// The server has too many requests under way.
     Overloaded = 7, SOON;
@@ -76,8 +77,8 @@ status_codes! {
     Unauthorized = 9, Retry::Never;
     /// The caller cancelled the request.
     Cancelled = 10, Retry::Never;
-    /// The server does not accept the key of the caller. It may not have the newest list of keys yet, so this is retried for
-    /// some seconds.
+    /// The server does not accept the key of the caller. It may not have the newest list of keys
+    /// yet, so this is retried for some seconds.
     NotListed = 11, LATER;
 
     // 100..199: mgmtd.
@@ -87,7 +88,8 @@ status_codes! {
     UnknownEntity = 101, Retry::AfterRefresh;
     /// The change conflicts with the cluster's state; the message says why.
     Conflict = 102, Retry::Never;
-    /// The heartbeat is older than another one that has arrived already, or another process holds the id of its node.
+    /// The heartbeat is older than another one that has arrived already, or another process holds
+    /// the id of its node.
     StaleHeartbeat = 103, Retry::Never;
     /// The manager group could not make the change durable now.
     NoQuorum = 104, LATER;
@@ -95,7 +97,8 @@ status_codes! {
     // 200..299: storage.
     /// The request's chain version differs from the replica's.
     ChainVersionMismatch = 200, Retry::AfterRefresh;
-    /// The target does not have the required role in its chain now: it is not the head, or not serving.
+    /// The target does not have the required role in its chain now: it is not the head, or not
+    /// serving.
     WrongRole = 201, Retry::AfterRefresh;
     /// The lease of the node has expired.
     LeaseExpired = 202, Retry::AfterRefresh;
@@ -127,11 +130,14 @@ status_codes! {
     NotAtEnd = 215, Retry::Never;
     /// The chunk was changed since the version that the update requires.
     ChunkChanged = 216, Retry::Never;
-    /// The client has a grant, and has shown no valid capability for the file. It asks a metadata server for another one.
+    /// The client has a grant, and has shown no valid capability for the file. It asks a metadata
+    /// server for another one.
     NoCapability = 217, SOON;
-    /// The layer is not the top of its file any more. The client asks a metadata server for the stack (protocol LY4, LY9).
+    /// The layer is not the top of its file any more. The client asks a metadata server for the
+    /// stack (protocol LY4, LY9).
     Sealed = 218, Retry::Never;
-    /// No file has the layer any more, and the chunk may have been removed. The client asks for the stack too (protocol LY8).
+    /// No file has the layer any more, and the chunk may have been removed. The client asks for the
+    /// stack too (protocol LY8).
     LayerGone = 219, Retry::Never;
 
     // 300..399: meta. Their meaning is the errno of the same name.
@@ -183,9 +189,11 @@ status_codes! {
     OtherTree = 322, Retry::Never;
     /// EDQUOT
     QuotaExceeded = 323, Retry::Never;
-    /// EIO at the time limit: another client has the write lease of the file, and has not given it back yet.
+    /// EIO at the time limit: another client has the write lease of the file, and has not given it
+    /// back yet.
     Recalling = 324, SOON;
-    /// EAGAIN at the time limit: the server has worked on the request, and goes on when it is repeated.
+    /// EAGAIN at the time limit: the server has worked on the request, and goes on when it is
+    /// repeated.
     InProgress = 325, SOON;
     /// EAGAIN: a snapshot needs a chain that does not serve now (protocol SN3).
     ChainAway = 326, LATER;
@@ -213,7 +221,8 @@ impl Serialize for StatusCode {
 
 impl<'de> Deserialize<'de> for StatusCode {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // A code of a later release must not cause a decoding error. It counts as an internal error of the server.
+        // A code of a later release must not cause a decoding error. It counts as an internal error
+        // of the server.
         Ok(Self::from_number(u16::deserialize(deserializer)?).unwrap_or(Self::Internal))
     }
 }
@@ -227,17 +236,22 @@ pub enum Detail {
     Routing(RoutingVersion),
     /// The leader's address.
     Leader(String),
-    /// The client may keep what the error says, for example that a name does not exist, while it has leases.
+    /// The client may keep what the error says, for example that a name does not exist, while it
+    /// has leases.
     Cacheable,
-    /// With `NoSpace`: the disk has chunks of data sets, which a mover is going to evict (protocol DS11).
+    /// With `NoSpace`: the disk has chunks of data sets, which a mover is going to evict
+    /// (protocol DS11).
     Evicting,
-    /// With `NotFound`: the directory belongs to a data set, so a mover may find the name in the bucket (protocol DS21).
+    /// With `NotFound`: the directory belongs to a data set, so a mover may find the name in the
+    /// bucket (protocol DS21).
     InDataSet,
-    /// With `ReadOnly`: this file of a data set can be changed when a mover has replaced it by a copy (protocol DS24).
+    /// With `ReadOnly`: this file of a data set can be changed when a mover has replaced it by a
+    /// copy (protocol DS24).
     NeedsCopy(crate::id::InodeId),
 }
 
-/// Whether a failed request has changed anything. The third outcome, done, is a reply without a `Status`.
+/// Whether a failed request has changed anything. The third outcome, done, is a reply without a
+/// `Status`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The request may have taken effect, or may still do so.
@@ -289,9 +303,11 @@ impl Status {
         }
     }
 
-    /// Whether the request was refused and would be refused again. The receiver of an update remembers such a refusal.
+    /// Whether the request was refused and would be refused again. The receiver of an update
+    /// remembers such a refusal.
     ///
-    /// An internal error never counts, because the code of a later release is read as one and may be transient.
+    /// An internal error never counts, because the code of a later release is read as one and may
+    /// be transient.
     pub fn is_final_refusal(&self) -> bool {
         self.outcome == Outcome::Refused
             && self.code != StatusCode::Internal

@@ -1,7 +1,7 @@
 //! The timeouts on which several crates rely, and their order (protocol TO1).
 //!
-//! Invariant: a timeout that must exceed others has a constant assertion beside it, here or in its crate. So a change that breaks the
-//! order does not compile. The times of leases are in `lease`.
+//! Invariant: a timeout that must exceed others has a constant assertion beside it, here or in its
+//! crate. So a change that breaks the order does not compile. The times of leases are in `lease`.
 
 use std::time::Duration;
 
@@ -12,9 +12,11 @@ use crate::namespace::{
 
 /// The time from one heartbeat to the next (protocol M3).
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The timeout of one heartbeat of a storage node: half of the default lease, so that a second one can still renew it.
+/// The timeout of one heartbeat of a storage node: half of the default lease, so that a second one
+/// can still renew it.
 pub const HEARTBEAT_LIMIT: Duration = Duration::from_millis(1000);
-/// The longest time for which a manager that suspects an overload waits for a silent node (protocol M11).
+/// The longest time for which a manager that suspects an overload waits for a silent node
+/// (protocol M11).
 pub const SILENCE_TOLERATED: Duration = Duration::from_secs(20);
 /// How often a server sends its report to the manager.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,14 +24,16 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 pub const SESSION_RENEWAL: Duration = Duration::from_secs(10);
 /// How long an operation is retried by default before it fails (protocol F3).
 pub const OPERATION_LIMIT: Duration = Duration::from_secs(60);
-/// A client asks another metadata server after this long without an answer. A truncate may have to remove many chunks first.
+/// A client asks another metadata server after this long without an answer. A truncate may have to
+/// remove many chunks first.
 pub const META_ATTEMPT_LIMIT: Duration = Duration::from_secs(10);
-/// How long buffered data is repeated under its tag (protocol B5). After that, it is checked and sent as a new update. Appended data is
-/// given up then, because it could be in the file twice.
+/// How long buffered data is repeated under its tag (protocol B5). After that, it is checked and
+/// sent as a new update. Appended data is given up then, because it could be in the file twice.
 pub const SEND_LIMIT: Duration = Duration::from_secs(3600);
 /// A connection that makes no progress for this long is closed. So a request waits no longer in it.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
-/// A new secret for capabilities ends those of earlier generations after this time (protocol AU13). By then all metadata servers use it.
+/// A new secret for capabilities ends those of earlier generations after this time (protocol AU13).
+/// By then all metadata servers use it.
 pub const SECRET_ENDING: Duration = Duration::from_secs(4);
 
 /// Whether a timeout is longer than some others together.

@@ -1,4 +1,5 @@
-//! Who causes the load of a cluster (protocol OP31). It only informs operators, and each client says what it likes about itself.
+//! Who causes the load of a cluster (protocol OP31). It only informs operators, and each client
+//! says what it likes about itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +8,8 @@ use crate::id::{ClientId, InodeId};
 /// The most entries of each kind of `Source` in the report of a client.
 pub const SOURCES_MAX: usize = 8;
 
-/// What programs ask of the file system: in all, or per second. The JSON form is a stable interface.
+/// What programs ask of the file system: in all, or per second. The JSON form is a stable
+/// interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     /// Bytes that they ask to read.
@@ -61,7 +63,8 @@ impl Load {
         }
     }
 
-    /// One number by which loads are ordered. An operation costs the servers about as much as 64 KiB of data.
+    /// One number by which loads are ordered. An operation costs the servers about as much as
+    /// 64 KiB of data.
     pub fn weight(self) -> u64 {
         let bytes = self.read_bytes.saturating_add(self.written_bytes);
         bytes.saturating_add(self.operations.saturating_mul(64 << 10))
@@ -155,7 +158,8 @@ impl ListedClient {
     }
 }
 
-/// The largest loads per second in the cluster, each with a name, the largest first. The JSON form is a stable interface.
+/// The largest loads per second in the cluster, each with a name, the largest first. The JSON form
+/// is a stable interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Top {
     /// Of all clients.

@@ -13,7 +13,8 @@ ids! {
     ChainTableVersion(u32);
     /// Increases with each change of the cluster's state.
     RoutingVersion(u64);
-    /// The version of a chunk. While an update is pending, its version is one above the committed version.
+    /// The version of a chunk. While an update is pending, its version is one above the committed
+    /// version.
     ChunkVersion(u32);
     /// Increases with each truncate of a file.
     TruncateVersion(u64);
@@ -36,8 +37,8 @@ impl ChainVersion {
         Self(self.0 + 1)
     }
 
-    /// Whether `later` is the version after this one. `later` can have any value, because it may come from another
-    /// process.
+    /// Whether `later` is the version after this one. `later` can have any value, because it may
+    /// come from another process.
     pub fn is_followed_by(self, later: Self) -> bool {
         self.0.checked_add(1) == Some(later.0)
     }

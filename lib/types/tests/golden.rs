@@ -1,4 +1,5 @@
-//! Compares encodings with expected bytes. A failure means that a format has changed which other releases read.
+//! Compares encodings with expected bytes. A failure means that a format has changed which other
+//! releases read.
 
 mod data_sets;
 mod limits;

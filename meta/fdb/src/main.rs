@@ -1,5 +1,6 @@
-//! The program `penstock-meta-fdb`: a metadata server on FoundationDB. `penstock meta` starts it. It is a program of its own, because it does
-//! not start without FoundationDB's client library, and needs libclang to be built (docs/internals/adr/0011).
+//! The program `penstock-meta-fdb`: a metadata server on FoundationDB. `penstock meta` starts it.
+//! It is a program of its own, because it does not start without FoundationDB's client library, and
+//! needs libclang to be built (docs/internals/adr/0011).
 
 use std::process::ExitCode;
 

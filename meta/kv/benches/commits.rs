@@ -1,5 +1,5 @@
-//! Measures how fast the embedded store commits: two reads and two writes of 200 bytes per transaction, for a few
-//! seconds each, with 1, 16 and 64 tasks and both sync policies.
+//! Measures how fast the embedded store commits: two reads and two writes of 200 bytes per
+//! transaction, for a few seconds each, with 1, 16 and 64 tasks and both sync policies.
 //!
 //! Run it with `cargo bench -p penstock-kv [-- DIRECTORY]`. DIRECTORY is on the disk to measure.
 #![allow(clippy::unwrap_used, reason = "a benchmark may")]

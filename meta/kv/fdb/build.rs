@@ -1,8 +1,10 @@
-//! Gives the linker a `libfdb_c.so`, so that Penstock can be built where FoundationDB is not installed.
+//! Gives the linker a `libfdb_c.so`, so that Penstock can be built where FoundationDB is not
+//! installed.
 //!
-//! The file is the substitute from `tests/fdb`. Programs get only its name, and load the real library when they start. Cargo runs tests
-//! with this directory in their search path, so these load the substitute. `FDB_CLIENT_LIB_PATH` names the directory of a real library for
-//! both purposes.
+//! The file is the substitute from `tests/fdb`. Programs get only its name, and load the real
+//! library when they start. Cargo runs tests with this directory in their search path, so these
+//! load the substitute. `FDB_CLIENT_LIB_PATH` names the directory of a real library for both
+//! purposes.
 #![allow(clippy::print_stdout, reason = "cargo reads the output")]
 
 use std::{env, error::Error, path::PathBuf, process::Command};

@@ -4,7 +4,8 @@ use std::cell::RefCell;
 
 use bytes::{Bytes, BytesMut};
 
-/// Enough for the records of a new file. A buffer lives as long as any of its copies, so a larger one would waste memory in memtables.
+/// Enough for the records of a new file. A buffer lives as long as any of its copies, so a larger
+/// one would waste memory in memtables.
 const BUFFER_BYTES: usize = 512;
 
 #[derive(Debug, Default)]

@@ -12,7 +12,8 @@ pub(crate) enum AtomicOp {
 }
 
 impl AtomicOp {
-    /// The new value. A value that is not 8 bytes long is truncated or padded with zeros, as in FoundationDB.
+    /// The new value. A value that is not 8 bytes long is truncated or padded with zeros, as in
+    /// FoundationDB.
     pub(crate) fn apply(self, old: Option<&[u8]>) -> Bytes {
         let mut number = [0; 8];
         if let Some(old) = old {

@@ -1,7 +1,7 @@
 //! Combines transactions that want to commit into one set of changes to the store.
 //!
-//! Each transaction is checked and applied on top of the earlier ones in the batch. The result has at most one change
-//! per key, because fjall does not order changes of the same key within a batch.
+//! Each transaction is checked and applied on top of the earlier ones in the batch. The result has
+//! at most one change per key, because fjall does not order changes of the same key within a batch.
 
 use std::{
     collections::BTreeMap,
@@ -51,8 +51,8 @@ impl<'a, B: Base> Batch<'a, B> {
         }
     }
 
-    /// Adds a transaction as `version`, or returns why it must not commit. After an error other than `Conflict` and
-    /// `TooOld` the caller has to drop the whole batch.
+    /// Adds a transaction as `version`, or returns why it must not commit. After an error other
+    /// than `Conflict` and `TooOld` the caller has to drop the whole batch.
     pub(crate) fn admit(
         &mut self,
         resolver: &mut Resolver,

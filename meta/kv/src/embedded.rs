@@ -1,18 +1,21 @@
-//! The store on the disk of one machine: our own transactions on top of fjall's log-structured merge tree.
+//! The store on the disk of one machine: our own transactions on top of fjall's log-structured
+//! merge tree.
 //!
-//! fjall provides snapshots, atomic batches and a journal. The parts that determine the speed are our own:
-//! 1. The committer takes all waiting transactions, checks them with the `resolver`, and writes one batch (`committer`).
-//!    Only the owner of its lock writes. Between two batches it takes the snapshot that all new transactions share
-//!    (`View`). A snapshot taken without the lock could contain half a batch, because fjall also publishes sequence
-//!    numbers when a background flush ends.
-//! 2. One task syncs the journal of a cache, within an interval after a commit or at once when `sync` is called (`syncer`). All
-//!    waiting callers share one fdatasync.
+//! fjall provides snapshots, atomic batches and a journal. The parts that determine the speed are
+//! our own:
+//! 1. The committer takes all waiting transactions, checks them with the `resolver`, and writes one
+//!    batch (`committer`). Only the owner of its lock writes. Between two batches it takes the
+//!    snapshot that all new transactions share (`View`). A snapshot taken without the lock could
+//!    contain half a batch, because fjall also publishes sequence numbers when a background flush
+//!    ends.
+//! 2. One task syncs the journal of a cache, within an interval after a commit or at once when
+//!    `sync` is called (`syncer`). All waiting callers share one fdatasync.
 //! 3. One task seals memtables that have reached their size (`rotator`).
 //!
-//! After a failed write or sync the store refuses all further operations (`failure`). What the disk holds then is only
-//! known after the store was opened again. fjall does the same, so a restart is necessary in any case. Running out of
-//! space would have the same effect. Therefore commits are refused with `Full`, before anything is written, while some
-//! space is still free (`space`).
+//! After a failed write or sync the store refuses all further operations (`failure`). What the disk
+//! holds then is only known after the store was opened again. fjall does the same, so a restart is
+//! necessary in any case. Running out of space would have the same effect. Therefore commits are
+//! refused with `Full`, before anything is written, while some space is still free (`space`).
 
 mod committer;
 mod config;
@@ -61,11 +64,12 @@ use crate::{
     transaction::{CommitVersion, Frozen, Kv, RangeOptions, RangePage, Transaction},
 };
 
-/// Range reads of at most this many items run on the calling thread; a cached item takes about 1 us. Longer ones run on
-/// a separate thread.
+/// Range reads of at most this many items run on the calling thread; a cached item takes about
+/// 1 us. Longer ones run on a separate thread.
 const INLINE_ITEMS_MAX: usize = 128;
 
-/// The store on disk. Call `close`, or drop the store and its transactions, to release the directory.
+/// The store on disk. Call `close`, or drop the store and its transactions, to release the
+/// directory.
 pub struct EmbeddedKv {
     shared: Arc<OpenStore>,
     ends: Mutex<Option<Ends>>,
@@ -116,8 +120,9 @@ pub struct EmbeddedStatus {
 }
 
 impl EmbeddedKv {
-    /// Opens the store in `dir`, or creates it if the directory is missing or empty. Must be called inside a runtime.
-    /// After `shutdown` every commit is synced at once. The store can be used until it is closed or dropped.
+    /// Opens the store in `dir`, or creates it if the directory is missing or empty. Must be called
+    /// inside a runtime. After `shutdown` every commit is synced at once. The store can be used
+    /// until it is closed or dropped.
     ///
     /// # Errors
     /// See `OpenError`.
@@ -163,8 +168,8 @@ impl EmbeddedKv {
         }
     }
 
-    /// Closes the store: waits for commits under way and syncs. The directory is released when the last transaction is
-    /// dropped. Later commits fail with `Closed`.
+    /// Closes the store: waits for commits under way and syncs. The directory is released when the
+    /// last transaction is dropped. Later commits fail with `Closed`.
     ///
     /// # Errors
     /// When the last sync fails, or the store has failed before.
@@ -227,7 +232,8 @@ impl Frozen for SharedView {
 }
 
 impl OpenStore {
-    /// Reads a page. In a queue, this skips the known gaps, and notes those before and behind the page.
+    /// Reads a page. In a queue, this skips the known gaps, and notes those before and behind the
+    /// page.
     fn page(
         &self,
         view: &View,
@@ -289,7 +295,8 @@ impl Backend for OpenStore {
     ) -> Result<CommitVersion, KvError> {
         let jobs = self.jobs.lock().clone().ok_or(KvError::Closed)?;
         let (reply, answer) = oneshot::channel();
-        // The store closes only when `jobs` was dropped, so it also waits for a commit on this thread.
+        // The store closes only when `jobs` was dropped, so it also waits for a commit on this
+        // thread.
         if let Some(job) = committer::commit_here(self, Job { request, reply })
             && jobs.send(job).await.is_err()
         {

@@ -71,7 +71,8 @@ pub enum KvError {
         /// What is damaged, and where.
         detail: String,
     },
-    /// A layer above the store does not allow the commit yet, and the caller should not wait longer. Nothing was written.
+    /// A layer above the store does not allow the commit yet, and the caller should not wait
+    /// longer. Nothing was written.
     #[error("{reason}")]
     Busy {
         /// What the commit waits for.
@@ -103,7 +104,8 @@ impl KvError {
     }
 }
 
-/// Implemented by errors that may contain a `KvError`, so that `transact` knows which ones to retry.
+/// Implemented by errors that may contain a `KvError`, so that `transact` knows which ones to
+/// retry.
 pub trait AsKvError {
     /// The error of the store, if that was the cause.
     fn as_kv_error(&self) -> Option<&KvError>;

@@ -1,8 +1,9 @@
 //! A wrapper that injects faults into another store, for tests.
 //!
-//! The faults are those that a real store can show at a commit. After an unknown result the commit may or may not have
-//! taken effect, so there is a fault for each case. The caller's process can also crash at a commit: then the store
-//! answers nothing any more, and the test continues with a new `FaultyKv` on the same inner store.
+//! The faults are those that a real store can show at a commit. After an unknown result the commit
+//! may or may not have taken effect, so there is a fault for each case. The caller's process can
+//! also crash at a commit: then the store answers nothing any more, and the test continues with a
+//! new `FaultyKv` on the same inner store.
 //!
 //! Before each read other tasks can run, so that transactions really overlap.
 
@@ -119,12 +120,14 @@ impl FaultyKv {
         self.plan.reads.load(Ordering::Relaxed)
     }
 
-    /// How many round trips the reads would take if the store were remote. Keys that are prefetched together take one.
+    /// How many round trips the reads would take if the store were remote. Keys that are prefetched
+    /// together take one.
     pub fn round_trips(&self) -> u64 {
         self.plan.round_trips.load(Ordering::Relaxed)
     }
 
-    /// How many commits wrote something. Versions cannot tell this, because those of FoundationDB advance with time.
+    /// How many commits wrote something. Versions cannot tell this, because those of FoundationDB
+    /// advance with time.
     pub fn commits(&self) -> u64 {
         self.plan.commits.load(Ordering::Relaxed)
     }

@@ -1,7 +1,8 @@
-//! Keys and ranges of keys. Keys are byte strings in their natural order. Ranges include their begin, but not their
-//! end.
+//! Keys and ranges of keys. Keys are byte strings in their natural order. Ranges include their
+//! begin, but not their end.
 //!
-//! Keys that start with 0xFF belong to the store itself, as in FoundationDB. Ranges of users end there.
+//! Keys that start with 0xFF belong to the store itself, as in FoundationDB. Ranges of users end
+//! there.
 
 use std::fmt;
 

@@ -1,9 +1,10 @@
 //! An ordered, strictly serializable, transactional key-value store behind one trait.
 //!
-//! It stores bytes and knows nothing about inodes. The rules are those of FoundationDB: optimistic transactions with a
-//! read version, conflict ranges and versionstamps, commits with an unknown result, and limits of 5 seconds and 10 MB.
-//! So FoundationDB itself is one of the implementations. `mem` stores the data in memory, `embedded` on the disk of one
-//! machine, and `remote` in a database like FoundationDB, whose client is in the crate `kv_fdb`. `logged` makes one of the
+//! It stores bytes and knows nothing about inodes. The rules are those of FoundationDB: optimistic
+//! transactions with a read version, conflict ranges and versionstamps, commits with an unknown
+//! result, and limits of 5 seconds and 10 MB. So FoundationDB itself is one of the implementations.
+//! `mem` stores the data in memory, `embedded` on the disk of one machine, and `remote` in a
+//! database like FoundationDB, whose client is in the crate `kv_fdb`. `logged` makes one of the
 //! first two the cache of a replicated log.
 
 pub mod key;

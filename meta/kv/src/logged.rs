@@ -1,7 +1,9 @@
-//! A store whose commits are entries of a replicated log. A local store is its cache (protocol NL2).
+//! A store whose commits are entries of a replicated log. A local store is its cache
+//! (protocol NL2).
 //!
-//! The owner of the log drives it. It takes a `Batch` of commits, appends the entry, and only then lets the cache apply it. So **the cache is
-//! never ahead of the log.** Each write to the cache also stores the position in the log, so no entry is applied twice.
+//! The owner of the log drives it. It takes a `Batch` of commits, appends the entry, and only then
+//! lets the cache apply it. So **the cache is never ahead of the log.** Each write to the cache
+//! also stores the position in the log, so no entry is applied twice.
 
 mod entry;
 
@@ -229,7 +231,8 @@ impl LoggedKv {
         })
     }
 
-    /// Until this time, the log has little space. Only commits that remove something, and tiny ones, are accepted.
+    /// Until this time, the log has little space. Only commits that remove something, and tiny
+    /// ones, are accepted.
     pub fn set_short_until(&self, until: Instant) {
         let mut short = self.short_until.lock();
         *short = (*short).max(Some(until));
@@ -338,7 +341,8 @@ impl Commits {
         *self.served.valid_until().lock() = until;
     }
 
-    /// Waits for transactions that can commit. The previous batch must be applied. Nothing is lost if the future is dropped.
+    /// Waits for transactions that can commit. The previous batch must be applied. Nothing is lost
+    /// if the future is dropped.
     pub async fn next(&mut self) -> Batch {
         let mut batch = Batch::default();
         while batch.writes.bytes() < BATCH_BYTES_MAX {

@@ -1,7 +1,8 @@
-//! A store in memory, for tests and simulation. It is serializable like the others. Its data is lost when the process
-//! ends.
+//! A store in memory, for tests and simulation. It is serializable like the others. Its data is
+//! lost when the process ends.
 //!
-//! Each key keeps its versions for as long as a transaction may read them, so a snapshot needs no copy.
+//! Each key keeps its versions for as long as a transaction may read them, so a snapshot needs no
+//! copy.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -97,7 +98,8 @@ impl MemKv {
         state.synced < state.current
     }
 
-    /// Simulates a loss of power: undoes the commits since the last `sync`. Open transactions must not be used afterwards.
+    /// Simulates a loss of power: undoes the commits since the last `sync`. Open transactions must
+    /// not be used afterwards.
     ///
     /// # Panics
     /// If these commits are older than a transaction can be.
@@ -174,7 +176,8 @@ impl MemSnapshot {
         self.check_age()
     }
 
-    /// This store is as strict as FoundationDB, so that tests notice transactions which take too long.
+    /// This store is as strict as FoundationDB, so that tests notice transactions which take too
+    /// long.
     fn check_age(&self) -> Result<(), KvError> {
         if self.shared.env.now().duration_since(self.taken) > limits::TRANSACTION_AGE_MAX {
             Err(KvError::TooOld)

@@ -1,5 +1,5 @@
-//! The transaction that all stores use. It buffers writes, remembers reads, and passes both to its store when it
-//! commits.
+//! The transaction that all stores use. It buffers writes, remembers reads, and passes both to its
+//! store when it commits.
 
 use std::sync::Arc;
 
@@ -171,7 +171,8 @@ impl<B: Backend> OptimisticTransaction<B> {
         let mut left = range.clone();
         let mut asked = options;
         if B::IS_REMOTE {
-            // Otherwise each key that the transaction has removed would cost a round trip. With few different limits, pages are read once.
+            // Otherwise each key that the transaction has removed would cost a round trip. With few
+            // different limits, pages are read once.
             let limit = options
                 .limit
                 .saturating_add(self.writes.points_in(range).count());
@@ -196,8 +197,8 @@ impl<B: Backend> OptimisticTransaction<B> {
             } else {
                 items.extend(seen.into_iter().take(wanted));
             }
-            // An empty page gives no position to continue from, so this continues until there is an item or the range
-            // ends.
+            // An empty page gives no position to continue from, so this continues until there is an
+            // item or the range ends.
             match rest {
                 Some(rest) if !cut && items.is_empty() => left = rest,
                 rest => {
@@ -303,7 +304,8 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
         if length > limits::KEY_BYTES_MAX {
             self.fail(KvError::KeyTooLarge);
         } else if prefix.is_empty() {
-            // Such a key would start with the version, which could grow into the range of the store's own keys.
+            // Such a key would start with the version, which could grow into the range of the
+            // store's own keys.
             self.fail(KvError::KeyReserved);
         } else {
             self.write(prefix, value, |writes| {

@@ -1,8 +1,11 @@
-//! A store in a database on other machines, such as FoundationDB. Any number of metadata servers can share it.
+//! A store in a database on other machines, such as FoundationDB. Any number of metadata servers
+//! can share it.
 //!
-//! The transaction is the one of our own stores (`optimistic`, ADR 0011). The `Database` provides the version that is read, and checks the
-//! commit. A key lives on one team of the database's servers, so a key that all transactions use would limit any number of metadata
-//! servers. Therefore transactions that begin together form a `round`: they share one snapshot and one commit (protocol RO1 and RO2).
+//! The transaction is the one of our own stores (`optimistic`, ADR 0011). The `Database` provides
+//! the version that is read, and checks the commit. A key lives on one team of the database's
+//! servers, so a key that all transactions use would limit any number of metadata servers.
+//! Therefore transactions that begin together form a `round`: they share one snapshot and one
+//! commit (protocol RO1 and RO2).
 //!
 //! Every commit is durable when it is acknowledged.
 
@@ -36,7 +39,8 @@ use crate::{
     write_buffer::Pending,
 };
 
-/// FoundationDB's library waits for its cluster without a limit. A transaction cannot live longer than this anyway.
+/// FoundationDB's library waits for its cluster without a limit. A transaction cannot live longer
+/// than this anyway.
 const ANSWER_LIMIT: Duration = limits::TRANSACTION_AGE_MAX;
 
 /// The answer of a database.

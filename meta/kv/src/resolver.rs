@@ -1,8 +1,10 @@
-//! Decides whether a transaction may commit. All stores of our own use it. It is pure: the caller passes the time.
+//! Decides whether a transaction may commit. All stores of our own use it. It is pure: the caller
+//! passes the time.
 //!
-//! It remembers which keys were written in which version, back to an oldest version. A transaction with an older read
-//! version is too old. The oldest version is the one that was current `limits::TRANSACTION_AGE_MAX` ago, or a later one
-//! if more than `entries_max` writes would have to be remembered.
+//! It remembers which keys were written in which version, back to an oldest version. A transaction
+//! with an older read version is too old. The oldest version is the one that was current
+//! `limits::TRANSACTION_AGE_MAX` ago, or a later one if more than `entries_max` writes would have
+//! to be remembered.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,7 +16,8 @@ use common::env::Instant;
 
 use crate::{error::KvError, key::KeyRange, limits, transaction::CommitVersion};
 
-/// The interval at which the current version is stored with its time. These samples determine the oldest version.
+/// The interval at which the current version is stored with its time. These samples determine the
+/// oldest version.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 
 /// The most writes that are remembered. Each takes about 150 bytes.
@@ -25,12 +28,14 @@ type Key = smallvec::SmallVec<[u8; 32]>;
 
 #[derive(Debug)]
 pub(crate) struct Resolver {
-    /// The last version that wrote each key. The keys are copies, because a reference could keep the memory of a whole
-    /// table alive.
+    /// The last version that wrote each key. The keys are copies, because a reference could keep
+    /// the memory of a whole table alive.
     points: BTreeMap<Key, CommitVersion>,
-    /// The same writes in order of versions. An entry without an equal one in `points` was overwritten.
+    /// The same writes in order of versions. An entry without an equal one in `points` was
+    /// overwritten.
     point_log: VecDeque<(CommitVersion, Key)>,
-    /// Written ranges in order of versions. A check searches them from the newest one back to the read version.
+    /// Written ranges in order of versions. A check searches them from the newest one back to the
+    /// read version.
     ranges: VecDeque<(CommitVersion, KeyRange)>,
     /// All writes up to this version were forgotten.
     oldest: CommitVersion,
@@ -117,8 +122,8 @@ impl Resolver {
         self.point_log.push_back((version, key));
     }
 
-    /// Forgets old writes. `current` is the last committed version at the time `now`. Must be called after each commit
-    /// or batch of commits.
+    /// Forgets old writes. `current` is the last committed version at the time `now`. Must be
+    /// called after each commit or batch of commits.
     pub(crate) fn advance(&mut self, now: Instant, current: CommitVersion) {
         let due = self
             .samples

@@ -1,7 +1,7 @@
 //! Runs a transaction until it commits.
 //!
-//! A commit with an unknown result is run again, too. Callers must make sure that this does no harm: either they store
-//! a result under the request's id, or their operations are idempotent.
+//! A commit with an unknown result is run again, too. Callers must make sure that this does no
+//! harm: either they store a result under the request's id, or their operations are idempotent.
 
 use std::time::Duration;
 
@@ -21,8 +21,9 @@ const RETRY_FIRST: Duration = Duration::from_millis(1);
 /// The longest pause: long enough to separate many clients that write the same key.
 const RETRY_MAX: Duration = Duration::from_millis(100);
 
-/// Runs `body` in a transaction and commits it. Repeats this until it succeeds, fails permanently, or the next attempt
-/// would start after `deadline`. `body` must not have effects outside the transaction.
+/// Runs `body` in a transaction and commits it. Repeats this until it succeeds, fails permanently,
+/// or the next attempt would start after `deadline`. `body` must not have effects outside the
+/// transaction.
 ///
 /// ```ignore
 /// let length = transact(env, kv, deadline, |txn| Box::pin(async move {

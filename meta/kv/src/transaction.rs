@@ -1,9 +1,9 @@
 //! The traits that every store implements. All of them can be used as trait objects.
 //!
-//! A transaction reads the version of the store that is current at its first read, combined with its own writes. It
-//! commits if nothing that it has read in `Serializable` mode was written since. There are no locks, and dropping a
-//! transaction ends it. If a `commit` future is dropped, it is unknown whether the commit takes effect, as with error
-//! 1021.
+//! A transaction reads the version of the store that is current at its first read, combined with
+//! its own writes. It commits if nothing that it has read in `Serializable` mode was written since.
+//! There are no locks, and dropping a transaction ends it. If a `commit` future is dropped, it is
+//! unknown whether the commit takes effect, as with error 1021.
 
 use std::{
     fmt,
@@ -21,8 +21,8 @@ use crate::{
     key::{KeyRange, successor},
 };
 
-/// The position of a commit in the order of all commits. It increases with every commit that writes. Transactions that
-/// share a commit (protocol RO2) have the same version.
+/// The position of a commit in the order of all commits. It increases with every commit that
+/// writes. Transactions that share a commit (protocol RO2) have the same version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommitVersion(pub u64);
 
@@ -38,7 +38,8 @@ pub enum ReadMode {
 /// How much of a range to read, and from which end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RangeOptions {
-    /// The most items of a page. A page can have fewer although there are more items: see `RangePage::more`.
+    /// The most items of a page. A page can have fewer although there are more items: see
+    /// `RangePage::more`.
     pub limit: usize,
     /// Reads from the last key to the first.
     pub reverse: bool,
@@ -147,7 +148,8 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
         self.begin()
     }
 
-    /// Tells the store how many servers use it, so that they can share the capacity of a key (protocol RO1).
+    /// Tells the store how many servers use it, so that they can share the capacity of a key
+    /// (protocol RO1).
     fn set_server_count(&self, _count: usize) {}
 
     /// Returns once everything committed before the call is on stable storage. Only the cache of a
@@ -157,8 +159,8 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     /// Any `KvError` that does not concern a transaction.
     async fn sync(&self) -> Result<(), KvError>;
 
-    /// The current version of the store, which can be read for longer than a transaction may live. `None` when the
-    /// store cannot keep a version that long.
+    /// The current version of the store, which can be read for longer than a transaction may live.
+    /// `None` when the store cannot keep a version that long.
     ///
     /// # Errors
     /// When the store has failed.
@@ -172,7 +174,8 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     }
 }
 
-/// A version of a store. While it is in use, the store keeps data that was overwritten or removed since.
+/// A version of a store. While it is in use, the store keeps data that was overwritten or removed
+/// since.
 #[async_trait]
 pub trait Frozen: Send + Sync + 'static {
     /// A page of a range, in the order of keys.
@@ -194,23 +197,24 @@ pub trait Transaction: Send {
     /// Whether each read needs a round trip over the network. Then `prefetch` saves time.
     fn is_remote(&self) -> bool;
 
-    /// Reads in advance, all at once, so that later calls of `get` and `get_range` need not wait. Does not affect conflicts.
+    /// Reads in advance, all at once, so that later calls of `get` and `get_range` need not wait.
+    /// Does not affect conflicts.
     ///
     /// # Errors
     /// Those of `get`.
     async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError>;
 
-    /// For a remote store: another transaction on the same version, without the writes of this one. What it reads, this one gets without
-    /// waiting. It must not be committed. See `rehearse`.
+    /// For a remote store: another transaction on the same version, without the writes of this one.
+    /// What it reads, this one gets without waiting. It must not be committed. See `rehearse`.
     fn rehearsal(&mut self) -> Option<Box<dyn Transaction>>;
 
-    /// How many items this transaction should process, if it is a batch of up to `most`. The number is halved whenever such a batch has
-    /// become too old, and grows again when batches are fast.
+    /// How many items this transaction should process, if it is a batch of up to `most`. The number
+    /// is halved whenever such a batch has become too old, and grows again when batches are fast.
     fn batch_size(&mut self, most: usize) -> usize;
 
-    /// A page of a range, including the transaction's own writes, but without its versionstamped keys. In
-    /// `Serializable` mode the range that the page covers is added to the read conflicts, so that keys which are added
-    /// there later conflict, too.
+    /// A page of a range, including the transaction's own writes, but without its versionstamped
+    /// keys. In `Serializable` mode the range that the page covers is added to the read conflicts,
+    /// so that keys which are added there later conflict, too.
     ///
     /// # Errors
     /// Those of `get`.
@@ -230,12 +234,12 @@ pub trait Transaction: Send {
     /// Removes all keys in a range.
     fn clear_range(&mut self, range: KeyRange);
 
-    /// Adds to a value: a little-endian number of 8 bytes, which wraps around. A missing value counts as 0. Reads
-    /// nothing for conflict.
+    /// Adds to a value: a little-endian number of 8 bytes, which wraps around. A missing value
+    /// counts as 0. Reads nothing for conflict.
     fn atomic_add(&mut self, key: &[u8], delta: i64);
 
-    /// Sets a value to the maximum of itself and `value`: a little-endian unsigned number of 8 bytes. A missing value
-    /// counts as 0. Reads nothing for conflict.
+    /// Sets a value to the maximum of itself and `value`: a little-endian unsigned number of 8
+    /// bytes. A missing value counts as 0. Reads nothing for conflict.
     fn atomic_max(&mut self, key: &[u8], value: u64);
 
     /// Writes the key `prefix` + versionstamp of this commit + `suffix`.
@@ -247,7 +251,8 @@ pub trait Transaction: Send {
     /// Makes other transactions fail if they have read in `range`.
     fn add_write_conflict(&mut self, range: KeyRange);
 
-    /// The conflict sets so far. Tests use them to check exactly which keys an operation reads and writes.
+    /// The conflict sets so far. Tests use them to check exactly which keys an operation reads and
+    /// writes.
     fn conflicts(&self) -> ConflictSets;
 
     /// Commits the transaction. Without writes and write conflicts this always succeeds.
@@ -276,8 +281,9 @@ pub async fn read_all(
     Ok(page.items)
 }
 
-/// Prepares a transaction on a remote store for a loop over `items`, so that the loop does not read key after key. It runs `work` for all
-/// items at the same time, and drops the results and the writes. So the whole loop needs as many round trips as one item.
+/// Prepares a transaction on a remote store for a loop over `items`, so that the loop does not read
+/// key after key. It runs `work` for all items at the same time, and drops the results and the
+/// writes. So the whole loop needs as many round trips as one item.
 pub async fn rehearse<'env, I, T, F>(
     txn: &mut dyn Transaction,
     items: impl IntoIterator<Item = I>,

@@ -1,8 +1,10 @@
-//! Versionstamps: ten bytes that the store fills in at commit. Each commit gets a greater one than all earlier commits.
+//! Versionstamps: ten bytes that the store fills in at commit. Each commit gets a greater one than
+//! all earlier commits.
 //!
-//! A stamp consists of the commit version (8 bytes) and the position in a batch with the same version (2 bytes), both
-//! big-endian. So stamps sort in the order of commits. Our own stores give each transaction a version of its own, and
-//! the position is always 0. Transactions that share a commit on a remote store have the same stamp.
+//! A stamp consists of the commit version (8 bytes) and the position in a batch with the same
+//! version (2 bytes), both big-endian. So stamps sort in the order of commits. Our own stores give
+//! each transaction a version of its own, and the position is always 0. Transactions that share a
+//! commit on a remote store have the same stamp.
 
 use crate::transaction::CommitVersion;
 

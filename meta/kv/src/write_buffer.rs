@@ -1,6 +1,7 @@
 //! The uncommitted writes of a transaction, and how its reads see them.
 //!
-//! Invariant: a key in `points` overrides `cleared`. The cleared ranges neither overlap nor touch each other.
+//! Invariant: a key in `points` overrides `cleared`. The cleared ranges neither overlap nor touch
+//! each other.
 
 use std::{
     collections::BTreeMap,
@@ -81,7 +82,8 @@ impl WriteBuffer {
             && self.conflicts.is_empty()
     }
 
-    /// The size that counts towards `limits::TRANSACTION_BYTES_MAX`. Overwriting a key does not reduce it.
+    /// The size that counts towards `limits::TRANSACTION_BYTES_MAX`. Overwriting a key does not
+    /// reduce it.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -1,7 +1,7 @@
 //! The conformance suite of key-value stores. `stores` and `fdb` run it on each implementation.
 //!
-//! Each check uses a key prefix of its own and clears it first, so the suite can also run on a shared store. A check
-//! panics when the store behaves wrongly.
+//! Each check uses a key prefix of its own and clears it first, so the suite can also run on a
+//! shared store. A check panics when the store behaves wrongly.
 
 mod basics;
 mod conflicts;

@@ -1,5 +1,5 @@
-//! Kills a process with `kill -9` at random moments. Every acknowledged commit must survive, and no transaction may
-//! survive partly.
+//! Kills a process with `kill -9` at random moments. Every acknowledged commit must survive, and no
+//! transaction may survive partly.
 
 use std::{io::Write, sync::Arc};
 

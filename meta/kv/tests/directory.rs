@@ -1,4 +1,5 @@
-//! The directory of the embedded store: it has one owner and one version, and keeps the data after reopening.
+//! The directory of the embedded store: it has one owner and one version, and keeps the data after
+//! reopening.
 
 use std::fs;
 

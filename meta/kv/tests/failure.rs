@@ -1,4 +1,5 @@
-//! A full device: commits are refused before it is full, a failed write stops the store, and no data is damaged.
+//! A full device: commits are refused before it is full, a failed write stops the store, and no
+//! data is damaged.
 
 use std::io::Write;
 
@@ -69,7 +70,8 @@ async fn a_failed_write_stops_the_store_and_loses_nothing() {
 #[ignore = "another test starts it as a process"]
 async fn writes_until_refused() {
     let dir = std::env::var_os(CHILD_DIR).expect(CHILD_DIR);
-    // With a signal handler, a write beyond the limit returns an error instead of killing the process.
+    // With a signal handler, a write beyond the limit returns an error instead of killing the
+    // process.
     let _handler = signal(SignalKind::from_raw(FILE_TOO_LARGE)).unwrap();
     let kv = support::open(dir.as_ref()).await;
     let say = |text: String| {

@@ -1,7 +1,7 @@
 //! Runs the suite on FoundationDB, or on the substitute for its client library (`tests/fdb`).
 //!
-//! The client library can be started only once in a process. So each test starts this program again with only itself, and
-//! does its work there.
+//! The client library can be started only once in a process. So each test starts this program again
+//! with only itself, and does its work there.
 
 use std::{
     process::{Command, Output},

@@ -21,7 +21,8 @@ async fn all(frozen: &dyn Frozen) -> Vec<(Bytes, Bytes)> {
     items
 }
 
-/// Overwrites all keys several times, so that the store would normally drop the old values, and then removes them.
+/// Overwrites all keys several times, so that the store would normally drop the old values, and
+/// then removes them.
 async fn outlives_changes(kv: &dyn Kv) {
     let write = async |value: Option<&[u8]>| {
         for first in (0..KEYS).step_by(500) {

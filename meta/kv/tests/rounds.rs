@@ -1,4 +1,5 @@
-//! Transactions on a remote store that begin together share a snapshot and a commit (protocol RO1 and RO2).
+//! Transactions on a remote store that begin together share a snapshot and a commit
+//! (protocol RO1 and RO2).
 
 use std::{sync::Arc, time::Duration};
 

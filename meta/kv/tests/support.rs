@@ -1,4 +1,5 @@
-//! Helpers for the tests of the embedded store: opening it, and running part of a test in another process.
+//! Helpers for the tests of the embedded store: opening it, and running part of a test in another
+//! process.
 
 use std::{
     io::{BufRead, BufReader},
@@ -32,8 +33,9 @@ pub(crate) fn lazy() -> EmbeddedConfig {
     }
 }
 
-/// Opens a store that may have been closed a moment ago. When another test starts a child process at that moment, the
-/// child has copies of our descriptors, and with them the lock, until it executes its program.
+/// Opens a store that may have been closed a moment ago. When another test starts a child process
+/// at that moment, the child has copies of our descriptors, and with them the lock, until it
+/// executes its program.
 pub(crate) async fn try_reopen(
     dir: &Path,
     config: EmbeddedConfig,
@@ -78,8 +80,8 @@ pub(crate) async fn get(kv: &dyn Kv, key: &str) -> Option<Bytes> {
     txn.get(key.as_bytes(), ReadMode::Snapshot).await.unwrap()
 }
 
-/// Runs the test `name` of this binary in a child process with `CHILD_DIR` set. `limit_blocks` limits the size of the
-/// files that it can write, in the units of `ulimit -f`.
+/// Runs the test `name` of this binary in a child process with `CHILD_DIR` set. `limit_blocks`
+/// limits the size of the files that it can write, in the units of `ulimit -f`.
 pub(crate) fn child(name: &str, dir: &Path, limit_blocks: Option<u32>) -> Child {
     let limit = limit_blocks.map_or("unlimited".to_owned(), |blocks| blocks.to_string());
     Command::new("sh")

@@ -1,5 +1,6 @@
-//! Removes files from cache directories in the background: those that are too old, and the oldest ones if a cache is nearly full or its
-//! disks are (protocol TR6). So programs seldom have to wait for a removal.
+//! Removes files from cache directories in the background: those that are too old, and the oldest
+//! ones if a cache is nearly full or its disks are (protocol TR6). So programs seldom have to wait
+//! for a removal.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,7 +30,8 @@ use crate::{
 /// The pause between two rounds, with and without caches.
 const EVERY: Duration = Duration::from_secs(1);
 const EVERY_IDLE: Duration = Duration::from_secs(3);
-/// How often the disks are checked, and the search for old files starts from the beginning. Space that was freed shows after this time.
+/// How often the disks are checked, and the search for old files starts from the beginning. Space
+/// that was freed shows after this time.
 const THOROUGH_EVERY: Duration = Duration::from_secs(20);
 /// How long one cache is trimmed before it is the turn of the next one.
 const TRIM_TIME: Duration = Duration::from_secs(2);
@@ -41,7 +43,8 @@ const PAGE: usize = 1000;
 const EMPTIED_KEPT_NS: u64 = 24 * 3600 * SECOND_NS;
 /// This part of the limit is kept free.
 const FREE_SHARE: u64 = 50;
-/// If a disk is fuller than this percentage, the caches on it lose a part of their bytes at each check.
+/// If a disk is fuller than this percentage, the caches on it lose a part of their bytes at each
+/// check.
 const DISK_PERCENT: u64 = 90;
 const DISK_SHARE: u64 = 10;
 
@@ -51,7 +54,8 @@ pub struct CacheTrimmer {
     namespace: Arc<Namespace>,
     /// The limiters of all caches, which remember where their searches continue.
     caches: BTreeMap<LimitId, Arc<Limiter>>,
-    /// The searches that the last round has not finished. One round may be too short for a large directory.
+    /// The searches that the last round has not finished. One round may be too short for a large
+    /// directory.
     unfinished: BTreeMap<LimitId, Search>,
     last_thorough: Option<Instant>,
     /// The last note of an emptied directory whose age was checked.
@@ -135,7 +139,8 @@ impl CacheTrimmer {
         }
     }
 
-    /// `space` is given in the thorough rounds. Returns the search if the time was too short for it.
+    /// `space` is given in the thorough rounds. Returns the search if the time was too short for
+    /// it.
     async fn trim_one(
         &self,
         id: LimitId,

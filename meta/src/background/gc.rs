@@ -1,12 +1,13 @@
 //! The garbage collector does the work that transactions have queued for later (`store::garbage`).
 //!
-//! Removed files: the inode is gone, and nothing can bring it back. So the collector removes the chunks first, and then
-//! the entry that says where they are. Each step can be repeated. After a crash between them the entry is still there,
-//! and the next round starts again. The files of a round share the transaction that clears their entries, because
-//! each commit can delay one that a program waits for.
+//! Removed files: the inode is gone, and nothing can bring it back. So the collector removes the
+//! chunks first, and then the entry that says where they are. Each step can be repeated. After a
+//! crash between them the entry is still there, and the next round starts again. The files of a
+//! round share the transaction that clears their entries, because each commit can delay one that a
+//! program waits for.
 //!
-//! The collector runs when an operation of this server has queued something, and every few seconds for the entries of
-//! other servers. Each server collects its own shards (`duty`).
+//! The collector runs when an operation of this server has queued something, and every few seconds
+//! for the entries of other servers. Each server collects its own shards (`duty`).
 
 mod ages;
 
@@ -55,8 +56,8 @@ const REMOVE_BATCH: usize = 16;
 const BATCHES_AT_ONCE: usize = 4;
 /// How many other entries are processed at once.
 const OTHERS_AT_ONCE: usize = 16;
-/// How many transactions one round spends on emptying a directory. The files that were in it, and other garbage, have
-/// to be collected as well.
+/// How many transactions one round spends on emptying a directory. The files that were in it, and
+/// other garbage, have to be collected as well.
 const TREE_STEPS: usize = 8;
 /// The most entries in one round. A round starts with a sync of the store.
 const ROUND_MAX: usize = 256;
@@ -66,21 +67,25 @@ const PAGE: usize = 256;
 const GATHER: Duration = Duration::from_secs(1);
 /// The time limit of a transaction.
 const TRANSACTION_TIME: Duration = Duration::from_secs(10);
-/// The time limit for the chunks of one inode in one round, so that an unavailable chain does not delay all other
-/// entries. The next round continues the removal.
+/// The time limit for the chunks of one inode in one round, so that an unavailable chain does not
+/// delay all other entries. The next round continues the removal.
 const CHUNKS_TIME: Duration = Duration::from_secs(10);
 /// Grace period for truncates: the request that started a truncate normally finishes it.
 const TRUNCATE_GRACE: Duration = Duration::from_secs(5);
-/// While clients send requests, the collector pauses after each round for this many times the duration of the round.
+/// While clients send requests, the collector pauses after each round for this many times the
+/// duration of the round.
 const CLIENTS_SHARE: u32 = 4;
 /// Longer rounds have mostly waited for chains, so the time above this does not count as work.
 const WORK_MAX: Duration = Duration::from_millis(500);
-/// The pause gets shorter as garbage gets older, and is zero at this age. Otherwise the queue could grow without bound.
+/// The pause gets shorter as garbage gets older, and is zero at this age. Otherwise the queue could
+/// grow without bound.
 const GARBAGE_AGE_MAX: Duration = Duration::from_secs(60);
-/// The first and the longest pause after a failure. Unavailable storage often returns within seconds.
+/// The first and the longest pause after a failure. Unavailable storage often returns within
+/// seconds.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Pauses above one second are extended to the next multiple of this, so that one round retries many entries.
+/// Pauses above one second are extended to the next multiple of this, so that one round retries
+/// many entries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A replaced layer waits this long at most for a backup that does not need it.
@@ -193,7 +198,8 @@ impl Collector {
         }
     }
 
-    /// Processes all entries that are due. Returns how long to wait before the next look at the queue.
+    /// Processes all entries that are due. Returns how long to wait before the next look at the
+    /// queue.
     pub async fn collect(&mut self) -> Duration {
         loop {
             let round = match self.read_queue().await {
@@ -272,7 +278,8 @@ impl Collector {
         let mut known = std::mem::take(&mut self.failed);
         let finished = self.read_shards(&mut round, &mut known).await;
         if !matches!(finished, Ok(true)) {
-            // Entries that were not reached keep their pauses. Those that are no longer in the queue are done.
+            // Entries that were not reached keep their pauses. Those that are no longer in the
+            // queue are done.
             round.failed.append(&mut known);
         }
         if let Err(error) = finished {
@@ -364,8 +371,8 @@ impl Collector {
             round.failed.insert(entry, failed);
         }
         if wait.is_zero() {
-            // Entries that failed count as well: when their chains are back, requests of clients must not delay them
-            // further.
+            // Entries that failed count as well: when their chains are back, requests of clients
+            // must not delay them further.
             round.age = round.age.max(age);
             return true;
         }
@@ -394,7 +401,8 @@ impl Worker for Collector {
         let (env, mut shutdown) = (&self.namespace.env, self.shutdown.clone());
         let woken = async {
             self.namespace.garbage.notified().await;
-            // Programs that remove many files wake the collector for each of them, and chunks have a grace period anyway.
+            // Programs that remove many files wake the collector for each of them, and chunks have
+            // a grace period anyway.
             env.sleep(self.timing.grace.min(GATHER)).await;
         };
         tokio::select! {
@@ -474,8 +482,8 @@ async fn remove_tree(namespace: &Namespace, entry: Entry) -> EntryResult {
     (entry, done.map(|()| 0))
 }
 
-/// Removes some names from a removed directory, and the directory itself when it is empty. The entry is kept until
-/// then. Subdirectories get entries of their own.
+/// Removes some names from a removed directory, and the directory itself when it is empty. The
+/// entry is kept until then. Subdirectories get entries of their own.
 async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError> {
     for _ in 0..TREE_STEPS {
         let until = namespace.env.now() + TRANSACTION_TIME;
@@ -491,7 +499,8 @@ async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError
     Ok(())
 }
 
-/// Removes the chunks of some files. The entries of those that have no chunks left are cleared in one transaction.
+/// Removes the chunks of some files. The entries of those that have no chunks left are cleared in
+/// one transaction.
 async fn remove(
     namespace: &Namespace,
     files: &[Removed],
@@ -522,8 +531,8 @@ async fn remove(
     done
 }
 
-/// Removes the chunks of one file. Does not wait for unavailable chains, because a round lasts as long as its slowest
-/// file.
+/// Removes the chunks of one file. Does not wait for unavailable chains, because a round lasts as
+/// long as its slowest file.
 async fn remove_chunks(
     namespace: &Namespace,
     file: &Removed,

@@ -1,6 +1,7 @@
 //! Does the tasks of filesets and layers when they are due (`store::filesets::tasks`).
 //!
-//! A task is removed after its work, so a crash only repeats it. One that takes long gives way to the others after a while.
+//! A task is removed after its work, so a crash only repeats it. One that takes long gives way to
+//! the others after a while.
 
 mod convert;
 mod maintain;
@@ -46,7 +47,8 @@ use crate::{
 /// The tasks that are read at once.
 const PAGE: usize = 64;
 
-/// The time limit of a transaction, or of a snapshot of a schedule. A silent client keeps its write lease for less.
+/// The time limit of a transaction, or of a snapshot of a schedule. A silent client keeps its write
+/// lease for less.
 const STEP_TIME: Duration = Duration::from_secs(30);
 
 /// How long a task works before others get their turn.
@@ -63,7 +65,8 @@ const BATCH: usize = 128;
 pub struct KeeperTiming {
     /// How often the tasks are read when nothing has woken the worker.
     pub scan: Duration,
-    /// How long work waits that only saves space: merges, the fills of clones whose snapshot is gone, and measurements.
+    /// How long work waits that only saves space: merges, the fills of clones whose snapshot is
+    /// gone, and measurements.
     pub delay: Duration,
     /// Smaller files are not coded.
     pub coded_bytes_min: u64,
@@ -269,7 +272,8 @@ impl Keeper {
     }
 }
 
-/// One step of the removal of a snapshot that has no reference (protocol SN7). Returns whether there is more to do.
+/// One step of the removal of a snapshot that has no reference (protocol SN7). Returns whether
+/// there is more to do.
 async fn drop_snapshot(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

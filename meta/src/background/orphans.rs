@@ -1,9 +1,10 @@
-//! Removes orphaned chunks, which no inode owns (protocol N7). A client leaves them behind when it hangs for longer
-//! than its sessions last, and then writes to a file that was removed meanwhile.
+//! Removes orphaned chunks, which no inode owns (protocol N7). A client leaves them behind when it
+//! hangs for longer than its sessions last, and then writes to a file that was removed meanwhile.
 //!
-//! Removing chunks of a live file would lose data. A chunk is written after its inode was stored. So a chunk without an
-//! inode belongs to a removed file, or this store has lost the inode because it is new or an old copy. The store knows
-//! which inode ids it has had (`inode_ids`); only chunks of those are removed.
+//! Removing chunks of a live file would lose data. A chunk is written after its inode was stored.
+//! So a chunk without an inode belongs to a removed file, or this store has lost the inode because
+//! it is new or an old copy. The store knows which inode ids it has had (`inode_ids`); only chunks
+//! of those are removed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +33,8 @@ const FIRST_AFTER: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_secs(60);
 /// After each page the worker rests this many times as long as the page took.
 const SHARE: u32 = 9;
-/// The most files of one page that are removed. Orphans are rare: many of them mean that this store has lost something.
+/// The most files of one page that are removed. Orphans are rare: many of them mean that this store
+/// has lost something.
 const REMOVED_MAX: usize = 100;
 /// Inodes that are looked up in one transaction.
 const LOOKUP_BATCH: usize = 100;
@@ -48,7 +50,8 @@ pub struct OrphanRemover {
     /// The chains left in this search, with the first chunk to look at.
     chains: BTreeMap<ChainId, ChunkId>,
     removed: u64,
-    /// Files in this search whose inode ids this store has never had. A file counts once for each chain.
+    /// Files in this search whose inode ids this store has never had. A file counts once for each
+    /// chain.
     unknown: u64,
 }
 
@@ -112,8 +115,8 @@ impl OrphanRemover {
         let all = missing.len();
         missing.retain(|inode| inode_ids::is_known(&blocks, *inode));
         self.unknown += (all - missing.len()) as u64;
-        // The garbage queue keeps an entry until the file's chunks are gone. So a file that has no entry, and still has
-        // chunks afterwards, is not the collector's work.
+        // The garbage queue keeps an entry until the file's chunks are gone. So a file that has no
+        // entry, and still has chunks afterwards, is not the collector's work.
         store::garbage::leave_out(&namespace.kv, &mut missing).await?;
         if missing.is_empty() {
             return Ok(());
@@ -141,7 +144,8 @@ impl OrphanRemover {
             store::inode::prefetch(txn, files.iter().copied()).await?;
             for inode in files {
                 let found = store::inode::load(txn, *inode, ReadMode::Snapshot);
-                // In the same transaction, because a file from the trash gets its inode back when it loses its reference.
+                // In the same transaction, because a file from the trash gets its inode back when
+                // it loses its reference.
                 if found.await?.is_none()
                     && references::holders(txn, *inode, ReadMode::Snapshot)
                         .await?

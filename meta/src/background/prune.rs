@@ -1,5 +1,5 @@
-//! Removes what lost clients have left behind: write sessions and locks (protocol M7, N9), and stored results that are
-//! too old for a retry (protocol N2).
+//! Removes what lost clients have left behind: write sessions and locks (protocol M7, N9), and
+//! stored results that are too old for a retry (protocol N2).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -80,7 +80,8 @@ impl SessionPruner {
         }
     }
 
-    /// Compares the sessions and locks with the manager's list once, and removes those of lost clients.
+    /// Compares the sessions and locks with the manager's list once, and removes those of lost
+    /// clients.
     ///
     /// # Errors
     /// When the store or the manager fails. What could not be removed is retried in the next round.

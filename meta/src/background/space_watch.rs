@@ -6,7 +6,8 @@ use common::worker::{Next, Worker};
 
 use crate::service::Namespace;
 
-/// How often the manager is asked. Storage nodes report the space of their disks to it every few seconds.
+/// How often the manager is asked. Storage nodes report the space of their disks to it every few
+/// seconds.
 const EVERY: Duration = Duration::from_secs(10);
 
 /// The background worker.

@@ -1,7 +1,7 @@
 //! Checks the invariants of a store, given a copy of all its records. Backups and tests use it.
 //!
-//! All records are read twice, in any order: first for the inodes, then for the records that refer to them. Each inode
-//! takes 56 bytes of memory.
+//! All records are read twice, in any order: first for the inodes, then for the records that refer
+//! to them. Each inode takes 56 bytes of memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,12 +164,14 @@ impl Known {
         self.size
     }
 
-    /// Whether the file still has all data that it had at the time of this record, because it was not truncated since.
+    /// Whether the file still has all data that it had at the time of this record, because it was
+    /// not truncated since.
     pub fn is_whole(&self, now: &Inode) -> bool {
         now.truncate_version() == self.truncate_version && now.length() >= self.length()
     }
 
-    /// Whether the chunks of a file are fetched from a bucket when they are needed, so that it lacks nothing.
+    /// Whether the chunks of a file are fetched from a bucket when they are needed, so that it
+    /// lacks nothing.
     pub fn is_in_data_set(&self) -> bool {
         self.is_in_data_set
     }

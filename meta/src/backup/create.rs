@@ -26,7 +26,8 @@ use super::{
 };
 use crate::remote::chunks::Chunks;
 
-/// The part of the managers' map that a backup contains, as JSON: it says where the chunks of the files are.
+/// The part of the managers' map that a backup contains, as JSON: it says where the chunks of the
+/// files are.
 #[derive(Debug, Serialize)]
 struct Map<'a> {
     version: u64,
@@ -36,8 +37,8 @@ struct Map<'a> {
     tables: Vec<&'a ChainTable>,
 }
 
-/// Creates a backup in `dir`, which must not exist. If the future is dropped before it ends, it removes what it has
-/// created.
+/// Creates a backup in `dir`, which must not exist. If the future is dropped before it ends, it
+/// removes what it has created.
 ///
 /// # Errors
 /// See `BackupError`.

@@ -13,7 +13,8 @@ use types::{
 
 use crate::remote::chunks::Chunks;
 
-/// The files that have chunks, in the order of their inode ids. One page of each chain is in memory.
+/// The files that have chunks, in the order of their inode ids. One page of each chain is in
+/// memory.
 #[derive(Debug)]
 pub struct HeldFiles<'a> {
     chunks: &'a dyn Chunks,

@@ -1,8 +1,8 @@
-//! Lists the files that had holes when the backup was created. Without this list, a restore could not distinguish a
-//! hole from a lost chunk.
+//! Lists the files that had holes when the backup was created. Without this list, a restore could
+//! not distinguish a hole from a lost chunk.
 //!
-//! `holes.records`: inode id (8 bytes, big-endian) -> the number of bytes that the chains held of the file (8 bytes,
-//! little-endian).
+//! `holes.records`: inode id (8 bytes, big-endian) -> the number of bytes that the chains held of
+//! the file (8 bytes, little-endian).
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -66,7 +66,8 @@ pub fn find<'a>(
             note(found);
             next = held.next().await?;
         }
-        // A file that was removed or truncated after the snapshot is not listed: whether it had holes cannot be found out.
+        // A file that was removed or truncated after the snapshot is not listed: whether it had
+        // holes cannot be found out.
         let asked = stream::iter(candidates).map(|(known, bytes)| async move {
             let now = source.inode(known.id).await?;
             let is_whole = now.is_some_and(|now| known.is_whole(&now));

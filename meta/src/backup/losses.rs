@@ -1,5 +1,5 @@
-//! Compares the files of a backup with their chunks. A backup does not contain the chunks: they stay on the chains and
-//! may have changed since.
+//! Compares the files of a backup with their chunks. A backup does not contain the chunks: they
+//! stay on the chains and may have changed since.
 //!
 //! | the chains hold | meaning | the restored file |
 //! | --- | --- | --- |
@@ -7,9 +7,9 @@
 //! | less, without a gap, the last chunk is shorter, and the file had no holes | truncated, and maybe written again | has its present content and length |
 //! | less in another way, or nothing | removed or truncated to 0, or chunks were lost | cannot be read |
 //!
-//! A removal deletes whole chunks, in any order. So if a chunk that was full is now shorter, the file was truncated.
-//! The number of bytes that the chains held at the time of the backup is the length of the file, except for files with
-//! holes, which the backup lists.
+//! A removal deletes whole chunks, in any order. So if a chunk that was full is now shorter, the
+//! file was truncated. The number of bytes that the chains held at the time of the backup is the
+//! length of the file, except for files with holes, which the backup lists.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,8 @@ pub struct Changes {
     pub newer: u64,
 }
 
-/// Compares all files of a backup with what the chains hold. If `holes` is `None`, any file may have had some.
+/// Compares all files of a backup with what the chains hold. If `holes` is `None`, any file may
+/// have had some.
 ///
 /// # Errors
 /// When a chain does not answer.
@@ -85,7 +86,8 @@ pub fn compare<'a>(
     })
 }
 
-/// A frozen layer has all of its chunks or is being removed. A top can also have grown. In snapshots, the chains report a removed layer.
+/// A frozen layer has all of its chunks or is being removed. A top can also have grown. In
+/// snapshots, the chains report a removed layer.
 fn judge_layers(
     checked: &Checked,
     holes: Option<&Holes>,
@@ -96,7 +98,8 @@ fn judge_layers(
         let before = holes.map_or(u64::from(!layer.is_top), |holes| {
             holes.get(id).copied().unwrap_or(0)
         });
-        // Shards can be missing without a loss, and a read never takes one for a hole (protocol EC5).
+        // Shards can be missing without a loss, and a read never takes one for a hole
+        // (protocol EC5).
         let (found, before) = (
             held.get(id),
             if layer.is_coded {

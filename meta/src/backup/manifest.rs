@@ -32,8 +32,8 @@ pub struct Manifest {
     pub format: u32,
     /// The format of the records (`FORM` in docs/internals/format/kv.md).
     pub namespace_format: u32,
-    /// The id of the cluster that holds the chunks of the files, as 32 hexadecimal digits; null if the managers did not
-    /// know it.
+    /// The id of the cluster that holds the chunks of the files, as 32 hexadecimal digits; null if
+    /// the managers did not know it.
     pub cluster: Option<String>,
     /// When the snapshot was taken, by the clock of the metadata server, in nanoseconds since 1970.
     pub taken_ns: u64,

@@ -1,4 +1,5 @@
-//! Finds the paths of some files while all records are read in the order of their keys. Names come before inodes.
+//! Finds the paths of some files while all records are read in the order of their keys. Names come
+//! before inodes.
 
 use std::collections::BTreeMap;
 

@@ -65,7 +65,8 @@ impl References {
         );
     }
 
-    /// What is wrong, each with its inode. `is_removed` says whether the chunks of a layer are queued for removal.
+    /// What is wrong, each with its inode. `is_removed` says whether the chunks of a layer are
+    /// queued for removal.
     pub(super) fn problems(&self, is_removed: impl Fn(InodeId) -> bool) -> Vec<(InodeId, String)> {
         let mut found = Vec::new();
         for (id, layer) in &self.layers {

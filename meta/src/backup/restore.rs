@@ -29,7 +29,8 @@ use crate::{error::MetaError, remote::chunks::Chunks, store};
 const RESTORING: &str = "restoring";
 /// The file that marks a data directory.
 const VERSION: &str = "VERSION";
-/// The bytes of the backup that are restored in one transaction. The paths of files that lack chunks are added to them.
+/// The bytes of the backup that are restored in one transaction. The paths of files that lack
+/// chunks are added to them.
 const TRANSACTION_BYTES: usize = 128 << 10;
 /// The sync interval of the store. It can be long, because everything is synced at the end.
 const SYNC_DELAY: Duration = Duration::from_secs(10);
@@ -39,16 +40,19 @@ const SYNC_DELAY: Duration = Duration::from_secs(10);
 pub struct Restored {
     /// The backup.
     pub backup: Inspected,
-    /// The paths of the files that lack chunks. They cannot be read until an operator accepts the loss.
+    /// The paths of the files that lack chunks. They cannot be read until an operator accepts the
+    /// loss.
     pub lacking: Vec<Vec<u8>>,
-    /// The number of files with another length than in the backup, because they were written or truncated since.
+    /// The number of files with another length than in the backup, because they were written or
+    /// truncated since.
     pub changed: u64,
     /// The number of files that have chunks but are not in the backup.
     pub newer: u64,
 }
 
-/// Restores the namespace in `backup` to `data`, a directory that is missing or empty. The files are compared with what
-/// `chunks` hold according to `map`. If the future is dropped before it ends, `data` is left empty.
+/// Restores the namespace in `backup` to `data`, a directory that is missing or empty. The files
+/// are compared with what `chunks` hold according to `map`. If the future is dropped before it
+/// ends, `data` is left empty.
 ///
 /// # Errors
 /// See `BackupError`.
@@ -91,8 +95,8 @@ pub fn restore<'a>(
     })
 }
 
-/// Checks that the backup is of this cluster. Compared with the chains of another one, every file would seem to be
-/// lost.
+/// Checks that the backup is of this cluster. Compared with the chains of another one, every file
+/// would seem to be lost.
 fn check_cluster(map: &RoutingInfo, backup: &Inspected) -> Result<(), BackupError> {
     let here = map.cluster.map(|id| id.to_string());
     if let (Some(made), Some(here)) = (&backup.manifest.cluster, here)
@@ -212,8 +216,8 @@ fn next_records(mut reader: RecordReader) -> Result<(Vec<KeyValue>, RecordReader
     Ok((records, reader))
 }
 
-/// Moves everything to the data directory. After a crash in the middle, the directory has no VERSION file and is
-/// refused.
+/// Moves everything to the data directory. After a crash in the middle, the directory has no
+/// VERSION file and is refused.
 fn publish(data: &Path, unfinished: Unfinished) -> Result<(), BackupError> {
     let made = data.join(RESTORING);
     sync_dir(&made)?;

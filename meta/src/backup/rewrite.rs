@@ -44,7 +44,8 @@ impl Rewriter {
         }
     }
 
-    /// Returns the paths of the files that lack chunks, and the number of files with another length.
+    /// Returns the paths of the files that lack chunks, and the number of files with another
+    /// length.
     pub(super) fn into_lacking(self) -> (Vec<Vec<u8>>, u64) {
         (self.lacking, self.changed)
     }
@@ -57,7 +58,8 @@ impl Rewriter {
     pub(super) fn write(&mut self, txn: &mut dyn Transaction, key: &[u8], value: &[u8]) {
         match record::read(key, value) {
             Ok(Record::Inode(inode)) => self.write_inode(txn, inode),
-            // The truncate was finished after the backup. To repeat it would remove what was written since.
+            // The truncate was finished after the backup. To repeat it would remove what was
+            // written since.
             Ok(Record::Garbage(entry)) if entry.garbage == Garbage::Truncate => {}
             Ok(Record::LayerReference(layer, holder)) if self.cut_off.remove(&(layer, holder)) => {}
             Ok(Record::Name {
@@ -78,7 +80,8 @@ impl Rewriter {
                     store::limit::replace(txn, inode, &old, &new);
                 }
             }
-            // A record that was already damaged in the original store must not prevent the restore of the others.
+            // A record that was already damaged in the original store must not prevent the restore
+            // of the others.
             Ok(_) | Err(_) => txn.set(key, value),
         }
     }

@@ -1,7 +1,7 @@
 //! Snapshots of the store that a metadata server keeps while clients read them for a backup.
 //!
-//! While a snapshot is kept, the store also keeps the values that were overwritten since. So a snapshot is dropped when
-//! its client has not read from it for a while.
+//! While a snapshot is kept, the store also keeps the values that were overwritten since. So a
+//! snapshot is dropped when its client has not read from it for a while.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

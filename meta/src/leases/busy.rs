@@ -1,12 +1,13 @@
-//! Directories that several hosts change all the time (protocol UN3). Leases on them cost more notices than they save requests. Pure: the
-//! caller passes the time.
+//! Directories that several hosts change all the time (protocol UN3). Leases on them cost more
+//! notices than they save requests. Pure: the caller passes the time.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use common::env::Instant;
 use types::id::InodeId;
 
-/// A directory is busy after so many changes that concerned other clients. A rate would not do, because notices slow the changes down.
+/// A directory is busy after so many changes that concerned other clients. A rate would not do,
+/// because notices slow the changes down.
 pub(super) const CHANGES: u32 = 256;
 /// So many are enough right after it was busy. Each of them may cost a notice to each host.
 pub(super) const CHANGES_AGAIN: u32 = 16;

@@ -1,8 +1,10 @@
-//! The clients that come from another server (protocol LE7, DU1 and MS9). They may have write leases that this server does not know. If that
-//! server was the predecessor of this one, they may also still use what it has told them.
+//! The clients that come from another server (protocol LE7, DU1 and MS9). They may have write
+//! leases that this server does not know. If that server was the predecessor of this one, they may
+//! also still use what it has told them.
 //!
-//! A client can only have the lease of a file that no other client has open for writing, and the store has these sessions. So this server
-//! assumes a lease for each such file that another client wants to use, until the writer has reported everything or is gone.
+//! A client can only have the lease of a file that no other client has open for writing, and the
+//! store has these sessions. So this server assumes a lease for each such file that another client
+//! wants to use, until the writer has reported everything or is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +17,8 @@ use types::{
 /// The clients that may still have leases from another server.
 #[derive(Debug)]
 pub(super) struct Earlier {
-    /// The clients of the predecessor, each with whether it has given up its leases. Then only removals of files wait for it, until it has asked
-    /// for its open files.
+    /// The clients of the predecessor, each with whether it has given up its leases. Then only
+    /// removals of files wait for it, until it has asked for its open files.
     clients: BTreeMap<ClientId, bool>,
     /// When their terms are over.
     end: Instant,

@@ -1,8 +1,11 @@
-//! Keeps the record of each client in the store: with which server it has its term (protocol MS1 and MS9).
+//! Keeps the record of each client in the store: with which server it has its term
+//! (protocol MS1 and MS9).
 //!
-//! That server answers for all write leases of the client, also for those that others have given. **A write lease ends by silence only when
-//! the record is removed.** A client that finds no record is told that it was cut off. So no server ends a lease of a client that another
-//! one hears. If the server of a record is gone, each server that needs the client adopts it, and counts its silence from then on.
+//! That server answers for all write leases of the client, also for those that others have given.
+//! **A write lease ends by silence only when the record is removed.** A client that finds no record
+//! is told that it was cut off. So no server ends a lease of a client that another one hears. If
+//! the server of a record is gone, each server that needs the client adopts it, and counts its
+//! silence from then on.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -38,7 +41,8 @@ impl LeaseServer {
     /// Renews the term of a client, and returns what changes.
     ///
     /// # Errors
-    /// `NotReady` when this server may not grant terms; `Conflict` when the client has turned to another server since; the error of the store.
+    /// `NotReady` when this server may not grant terms; `Conflict` when the client has turned to
+    /// another server since; the error of the store.
     pub(crate) async fn follow(
         &self,
         kv: &dyn Kv,
@@ -66,7 +70,8 @@ impl LeaseServer {
         self.poll(client, &request).await.ok_or_else(not_ready)
     }
 
-    /// Stores that a client has its term here. It gets no leases before that, so that other servers know of them.
+    /// Stores that a client has its term here. It gets no leases before that, so that other servers
+    /// know of them.
     async fn settle(
         &self,
         kv: &dyn Kv,
@@ -155,11 +160,13 @@ impl LeaseServer {
         }
     }
 
-    /// Takes over from the previous server of a store that has one at a time. That server has ended before this call.
+    /// Takes over from the previous server of a store that has one at a time. That server has ended
+    /// before this call.
     pub(crate) fn take_over(&self, records: &[(ClientId, Home)]) {
         let now = self.env.now();
         let mut table = self.table.lock();
-        // This server may have waited for long, and what it knows from an earlier time is over. Requests that are running have tickets.
+        // This server may have waited for long, and what it knows from an earlier time is over.
+        // Requests that are running have tickets.
         let (recent, valid_until) = (std::mem::take(&mut table.recent), table.valid_until);
         *table = Table::new(self.new_process(), now);
         (table.recent, table.valid_until) = (recent, valid_until);
@@ -181,7 +188,8 @@ impl LeaseServer {
         }
     }
 
-    /// Stores that all clients of this server besides these have given up their leases, so that the next server need not wait for them.
+    /// Stores that all clients of this server besides these have given up their leases, so that the
+    /// next server need not wait for them.
     pub(crate) async fn note_ended(
         &self,
         kv: &dyn Kv,
@@ -219,8 +227,8 @@ impl LeaseServer {
         .await
     }
 
-    /// Looks at the records of the clients without a term. Removes those of silent clients, and stops answering for clients whose records
-    /// have changed.
+    /// Looks at the records of the clients without a term. Removes those of silent clients, and
+    /// stops answering for clients whose records have changed.
     async fn check_homes(&self, kv: &dyn Kv) -> Result<(), MetaError> {
         if self.absent_clients().is_empty() {
             return Ok(());
@@ -282,7 +290,8 @@ struct Absent {
     is_silent: bool,
 }
 
-/// Removes the records of silent clients. Returns those clients whose records are not the known ones any more.
+/// Removes the records of silent clients. Returns those clients whose records are not the known
+/// ones any more.
 async fn find_left(txn: &mut dyn Transaction, absent: &[Absent]) -> Result<Vec<Absent>, MetaError> {
     let clients: Vec<ClientId> = absent.iter().map(|it| it.client).collect();
     let stored = leased::load(txn, &clients, ReadMode::Serializable).await?;
@@ -292,7 +301,8 @@ async fn find_left(txn: &mut dyn Transaction, absent: &[Absent]) -> Result<Vec<A
         if is_known && absent.is_silent {
             leased::store(txn, absent.client, None);
         }
-        // A commit of this server with an unknown result may still store the known record. Writing the present one prevents that.
+        // A commit of this server with an unknown result may still store the known record. Writing
+        // the present one prevents that.
         if !is_known && stored.is_none_or(|stored| stored.moves <= absent.home.moves) {
             leased::store(txn, absent.client, stored.as_ref());
         }

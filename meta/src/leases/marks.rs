@@ -1,7 +1,8 @@
-//! What this server knows of its marks in a shared store (protocol MS2, MS5 and MS6). Pure: `shared::marker` writes and clears them.
+//! What this server knows of its marks in a shared store (protocol MS2, MS5 and MS6). Pure:
+//! `shared::marker` writes and clears them.
 //!
-//! **A client gets a lease on a unit only if the mark was committed before its request began to read.** So each change that the reply lacks
-//! has read the mark, or conflicts with it.
+//! **A client gets a lease on a unit only if the mark was committed before its request began to
+//! read.** So each change that the reply lacks has read the mark, or conflicts with it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,8 @@ const BATCH: usize = 4096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// It may be in the store, but changes may be under way that no longer tell this server. It is written again before it is used.
+    /// It may be in the store, but changes may be under way that no longer tell this server. It is
+    /// written again before it is used.
     Unsure,
     /// A request needs it.
     Wanted,
@@ -52,7 +54,8 @@ impl Marks {
         self.marks.len()
     }
 
-    /// Whether a request with this ticket may get a lease on a unit. If there is no mark, it is wanted from now on.
+    /// Whether a request with this ticket may get a lease on a unit. If there is no mark, it is
+    /// wanted from now on.
     pub(super) fn covers(&mut self, unit: Unit, ticket: Ticket, now: Instant) -> bool {
         let state = State::Unsure;
         let mark = self.marks.entry(unit).or_insert(Mark { state, used: now });
@@ -74,8 +77,9 @@ impl Marks {
         mark.is_some_and(|mark| matches!(mark.state, State::Wanted | State::Writing))
     }
 
-    /// Notes the mark of a new directory. It is committed together with the directory, so no request can find the directory without it.
-    /// That is not certain if the attempt `is_repeated` and the mark of the first one has become old: its clear may be the last to commit.
+    /// Notes the mark of a new directory. It is committed together with the directory, so no
+    /// request can find the directory without it. That is not certain if the attempt `is_repeated`
+    /// and the mark of the first one has become old: its clear may be the last to commit.
     pub(super) fn add_new(&mut self, unit: Unit, is_repeated: bool, now: Instant) {
         let state = if is_repeated {
             State::Unsure
@@ -85,7 +89,8 @@ impl Marks {
         self.marks.entry(unit).or_insert(Mark { state, used: now });
     }
 
-    /// Notes that a commit may be under way which has read this mark, and of whose end this server will not hear.
+    /// Notes that a commit may be under way which has read this mark, and of whose end this server
+    /// will not hear.
     pub(super) fn doubt(&mut self, unit: Unit) {
         if let Some(mark) = self.marks.get_mut(&unit) {
             mark.state = match mark.state {
@@ -144,7 +149,8 @@ impl Marks {
         }
     }
 
-    /// The marks to clear now. They are not used from now on. A mark is `kept` for a while after its last lease was granted.
+    /// The marks to clear now. They are not used from now on. A mark is `kept` for a while after
+    /// its last lease was granted.
     pub(super) fn take_unused(
         &mut self,
         kept: Duration,

@@ -1,7 +1,9 @@
-//! Asks clients for what they hold and no longer use, before a request is refused because of it (protocol LE14).
+//! Asks clients for what they hold and no longer use, before a request is refused because of it
+//! (protocol LE14).
 //!
-//! A client ends the sessions of closed files in the background, and reserves more bytes than it needs. The question is a notice. The answer is
-//! a request of its own, and not the confirmation of the notice: the client has to send requests first, which may wait for other notices.
+//! A client ends the sessions of closed files in the background, and reserves more bytes than it
+//! needs. The question is a notice. The answer is a request of its own, and not the confirmation of
+//! the notice: the client has to send requests first, which may wait for other notices.
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
@@ -14,7 +16,8 @@ use types::{
 
 use super::LeaseServer;
 
-/// How long the server waits for a client that has a term. The client may have to send buffered data first.
+/// How long the server waits for a client that has a term. The client may have to send buffered
+/// data first.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// How often it checks whether the term of that client is over.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -42,8 +45,9 @@ impl Drop for Asked<'_> {
 }
 
 impl LeaseServer {
-    /// Asks each of these clients to give up what it holds of a file and no longer uses. Returns when all have done so, except for those that
-    /// have no term or take too long. The result is whether any has answered.
+    /// Asks each of these clients to give up what it holds of a file and no longer uses. Returns
+    /// when all have done so, except for those that have no term or take too long. The result is
+    /// whether any has answered.
     pub(crate) async fn ask_for_unused(
         &self,
         holders: impl IntoIterator<Item = (ClientId, InodeId)>,

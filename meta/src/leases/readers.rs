@@ -1,10 +1,12 @@
 //! Files that are about to be removed although clients have them open (protocol LE5).
 //!
-//! The clients answer the notice with sessions. The operation runs again and stores these, so that they keep the content. A client may
-//! close the file before that. Its session would then be stored after it has ended, and stay for ever. So this remembers which of
-//! the sessions have ended while an operation may still store them (protocol DU9).
+//! The clients answer the notice with sessions. The operation runs again and stores these, so that
+//! they keep the content. A client may close the file before that. Its session would then be stored
+//! after it has ended, and stay for ever. So this remembers which of the sessions have ended while
+//! an operation may still store them (protocol DU9).
 //!
-//! One stored session is enough: before the last session of a removed file ends, all clients are asked again.
+//! One stored session is enough: before the last session of a removed file ends, all clients are
+//! asked again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,8 +46,8 @@ struct Asked {
 }
 
 impl Asked {
-    /// Whether the grant of a client allows it to have the file open. A client is also told about files with neighbouring ids, and could
-    /// claim to have them open.
+    /// Whether the grant of a client allows it to have the file open. A client is also told about
+    /// files with neighbouring ids, and could claim to have them open.
     fn allows(&self, client: ClientId, inode: &Inode) -> bool {
         let grant = self.grants.get(&client);
         grant.is_none_or(|grant| grant::check(grant, inode, Use::Lock).is_ok())
@@ -100,7 +102,8 @@ impl OpenElsewhere {
         }
     }
 
-    /// Whether a client has said that it has a file open. If none has, the commit asks them, and the operation runs again if one does.
+    /// Whether a client has said that it has a file open. If none has, the commit asks them, and
+    /// the operation runs again if one does.
     pub(crate) fn is_open(&self, inode: &Inode) -> bool {
         let is_open = !self.allowed_readers(inode).is_empty();
         self.wanted.lock().extend((!is_open).then_some(inode.id));
@@ -136,8 +139,8 @@ impl OpenElsewhere {
         });
     }
 
-    /// Takes the answers for the files that had no reader so far. Returns whether the operation has to run again, to store them. So each
-    /// file causes this once, however many clients answer.
+    /// Takes the answers for the files that had no reader so far. Returns whether the operation has
+    /// to run again, to store them. So each file causes this once, however many clients answer.
     pub(super) fn take_answers(&self) -> bool {
         let (mut files, all, mut has_new) = (self.files.lock(), self.all.0.lock(), false);
         let inodes = self.inodes.lock();
@@ -160,7 +163,8 @@ impl OpenElsewhere {
         has_new
     }
 
-    /// All clients that have said that they have one of the files open, for the server that removes these.
+    /// All clients that have said that they have one of the files open, for the server that removes
+    /// these.
     pub(crate) fn answers(&self) -> Vec<meta::Reader> {
         let (mut files, all, mut answers) = (self.files.lock(), self.all.0.lock(), Vec::new());
         for (inode, known) in &mut *files {

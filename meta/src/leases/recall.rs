@@ -1,7 +1,7 @@
 //! Gives write leases, and waits until they are given back (protocol LE10, DU1 and DU2).
 //!
-//! **A request that has waited long enough fails or gets no attributes, but it never ends a lease.** The client would send its data later,
-//! and replace what others have written since.
+//! **A request that has waited long enough fails or gets no attributes, but it never ends a
+//! lease.** The client would send its data later, and replace what others have written since.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use types::{
 use super::{Asking, LeaseServer, writers::CONTENDED};
 use crate::leases::Opened;
 
-/// How long a request waits for a write lease. Then it goes on without attributes, or its client sends it again.
+/// How long a request waits for a write lease. Then it goes on without attributes, or its client
+/// sends it again.
 pub(super) const RECALL_LIMIT: Duration = Duration::from_secs(5);
 /// How often a request that waits checks whether the client is gone.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
@@ -27,7 +28,8 @@ const _: () = assert!(exceeds(META_ATTEMPT_LIMIT, &[RECALL_LIMIT]));
 /// How much an operation needs of what other clients have written to the files that it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
-    /// It lists a directory. After a while, a client with leases gets the names without the attributes of files.
+    /// It lists a directory. After a while, a client with leases gets the names without the
+    /// attributes of files.
     Names,
     /// Everything that was written before the request.
     Attributes,
@@ -38,13 +40,15 @@ pub enum Reading {
 /// What a request does if a write lease is not given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// It goes on without what was written when others have waited for this client for `RECALL_LIMIT`.
+    /// It goes on without what was written when others have waited for this client for
+    /// `RECALL_LIMIT`.
     Looks,
     /// It shows, opens or changes the file, and fails before this deadline.
     Needs(Instant),
 }
 
-/// Sessions that a client is about to commit. Until this is dropped, no other client gets the leases of their files.
+/// Sessions that a client is about to commit. Until this is dropped, no other client gets the
+/// leases of their files.
 #[derive(Debug)]
 pub(super) struct Opening<'a> {
     leases: &'a LeaseServer,
@@ -67,7 +71,8 @@ impl LeaseServer {
         self.table.lock().writers.ended()
     }
 
-    /// Whether another client has the write lease of one of these files, or had it when `ended_leases` returned this number.
+    /// Whether another client has the write lease of one of these files, or had it when
+    /// `ended_leases` returned this number.
     pub(super) fn were_written(&self, inodes: &[InodeId], client: ClientId, number: u64) -> bool {
         self.table
             .lock()
@@ -75,7 +80,8 @@ impl LeaseServer {
             .were_written(inodes, client, number)
     }
 
-    /// Whether another client has the write lease of a file, or may have it from the previous server.
+    /// Whether another client has the write lease of a file, or may have it from the previous
+    /// server.
     pub(crate) fn has_other_writer(&self, inode: InodeId, client: ClientId) -> bool {
         let has_lease = self.table.lock().writers.other(inode, client).is_some();
         has_lease || self.has_earlier(client)
@@ -93,8 +99,9 @@ impl LeaseServer {
         }
     }
 
-    /// Gives a client the write lease of a file that it opens with this session. See `Table::grant_write_lease`. Unless the file is new, the caller checks
-    /// afterwards that no other client has it open for writing.
+    /// Gives a client the write lease of a file that it opens with this session. See
+    /// `Table::grant_write_lease`. Unless the file is new, the caller checks afterwards that no
+    /// other client has it open for writing.
     pub(crate) fn grant_write_lease(&self, asking: Asking, opened: Opened, is_new: bool) -> bool {
         let now = if is_new { asking.begun } else { self.env.now() };
         // Otherwise a `Recall` may have come since the session was stored, and be forgotten.
@@ -151,8 +158,9 @@ impl LeaseServer {
         self.table.lock().assume_earlier(writer, inode, fresh);
     }
 
-    /// Answers for the write leases of a client whose record names this server, or a server that is gone (protocol MS9). `None` if the record
-    /// has changed since. The files get no write lease with the sessions that they have now.
+    /// Answers for the write leases of a client whose record names this server, or a server that is
+    /// gone (protocol MS9). `None` if the record has changed since. The files get no write lease
+    /// with the sessions that they have now.
     ///
     /// # Errors
     /// Those of `recall`.

@@ -1,8 +1,10 @@
-//! The changes that are under way or have just ended. The reply to a request that was read at the same time may lack them.
+//! The changes that are under way or have just ended. The reply to a request that was read at the
+//! same time may lack them.
 //!
-//! Facts share a fixed number of slots by their hashes. So a reply may be refused a lease because of another fact, which
-//! only costs the client a request. A change is noted for its fact and for the whole lease. So a reply about one file is not refused
-//! because another host removes files with neighbouring ids.
+//! Facts share a fixed number of slots by their hashes. So a reply may be refused a lease because
+//! of another fact, which only costs the client a request. A change is noted for its fact and for
+//! the whole lease. So a reply about one file is not refused because another host removes files
+//! with neighbouring ids.
 
 use std::hash::BuildHasher as _;
 
@@ -95,7 +97,8 @@ impl Recent {
         }
     }
 
-    /// Whether the reply to `client` may lack a change of this fact by others. `ticket` is from before it was read.
+    /// Whether the reply to `client` may lack a change of this fact by others. `ticket` is from
+    /// before it was read.
     pub(super) fn may_lack(&mut self, client: ClientId, ticket: Ticket, fact: &Fact) -> bool {
         let lease = fact.lease();
         if *fact == lease {

@@ -1,7 +1,8 @@
-//! The other metadata servers of a shared store: who they are, and requests to them (protocol MS4 to MS8).
+//! The other metadata servers of a shared store: who they are, and requests to them
+//! (protocol MS4 to MS8).
 //!
-//! **A request that a change depends on ends only with an answer, or when the record of the other server is gone.** `roster` keeps these
-//! records, and `marker` the marks of this server.
+//! **A request that a change depends on ends only with an answer, or when the record of the other
+//! server is gone.** `roster` keeps these records, and `marker` the marks of this server.
 
 mod marker;
 mod roster;
@@ -44,7 +45,8 @@ use crate::{
     store::server::process::{self, Process, State},
 };
 
-/// A server that has not answered for this long is pinged. A slow answer alone is no reason to retire it, because a client can cause that.
+/// A server that has not answered for this long is pinged. A slow answer alone is no reason to
+/// retire it, because a client can cause that.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 /// How long a server waits for `Done`. A transaction cannot live longer.
 pub(crate) const DONE_LIMIT: Duration = kv::limits::TRANSACTION_AGE_MAX;
@@ -77,7 +79,8 @@ struct Known {
     removals: u64,
     /// When this server has found itself retired.
     retirements: Vec<Instant>,
-    /// Set while it stands by because another server could not reach it: when it may serve again at the earliest.
+    /// Set while it stands by because another server could not reach it: when it may serve again at
+    /// the earliest.
     apart_until: Option<Instant>,
 }
 
@@ -271,7 +274,8 @@ impl Peers {
         sent.await.result
     }
 
-    /// Sends a request until the process answers. `None` when its record is gone, or has a state that is not awaited.
+    /// Sends a request until the process answers. `None` when its record is gone, or has a state
+    /// that is not awaited.
     ///
     /// # Errors
     /// The answer; `Recalling` at the deadline; the error of the store.
@@ -303,7 +307,8 @@ impl Peers {
         }
     }
 
-    /// Waits until the record of a process is gone, or has a state that is not awaited. The process is pinged meanwhile.
+    /// Waits until the record of a process is gone, or has a state that is not awaited. The process
+    /// is pinged meanwhile.
     ///
     /// # Errors
     /// `Recalling` at the deadline.

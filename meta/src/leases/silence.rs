@@ -1,7 +1,8 @@
 //! For how long this server has not heard clients. Pure: the caller passes the time.
 //!
-//! **A client that counts as gone (protocol DU1) is always told that it was cut off when it returns** (protocol DU3). Both need that this
-//! server was reachable for a while, and the second needs the shorter silence.
+//! **A client that counts as gone (protocol DU1) is always told that it was cut off when it
+//! returns** (protocol DU3). Both need that this server was reachable for a while, and the second
+//! needs the shorter silence.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,13 +13,15 @@ use types::{
     timeouts::exceeds,
 };
 
-/// If all clients fell silent at the same time, this server was cut off and not the clients. Otherwise it has heard others for at least this
-/// long until a client comes back that was away for `CUT_OFF`.
+/// If all clients fell silent at the same time, this server was cut off and not the clients.
+/// Otherwise it has heard others for at least this long until a client comes back that was away for
+/// `CUT_OFF`.
 const REACHABLE: Duration = Duration::from_secs(5);
 /// The server remembers so many clients whose terms are over.
 const ENDED_MAX: usize = 100_000;
 
-// A server that was suspended counts one term as served. After that, a client has a whole term to come back.
+// A server that was suspended counts one term as served. After that, a client has a whole term to
+// come back.
 const _: () = assert!(exceeds(REACHABLE, &[TERM, MARGIN, TERM]));
 const _: () = assert!(exceeds(CUT_OFF, &[REACHABLE]));
 
@@ -26,14 +29,16 @@ const _: () = assert!(exceeds(CUT_OFF, &[REACHABLE]));
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heard {
     at: Instant,
-    /// For how long this server had heard clients by then. It counts no time in which all of them were silent for longer than a term.
+    /// For how long this server had heard clients by then. It counts no time in which all of them
+    /// were silent for longer than a term.
     served: Duration,
 }
 
 /// A client that does not know of a valid term.
 #[derive(Clone, Copy, Debug)]
 struct Ended {
-    /// When it was heard in the last term that it knew. `None` if that was before this server began.
+    /// When it was heard in the last term that it knew. `None` if that was before this server
+    /// began.
     known: Option<Heard>,
     /// Other clients had terms too.
     has_others: bool,
@@ -92,7 +97,8 @@ impl Silence {
         self.ended.remove(&client);
     }
 
-    /// Notes that this server answers for a client of another one from now on. `is_gone` says that its write leases have been ended.
+    /// Notes that this server answers for a client of another one from now on. `is_gone` says that
+    /// its write leases have been ended.
     pub(super) fn arrived(&mut self, client: ClientId, is_gone: bool, now: Instant) {
         let known = self.ended.get(&client).and_then(|ended| ended.known);
         let longest = now
@@ -125,9 +131,10 @@ impl Silence {
         silence >= SILENCE_LIMIT && was_reachable
     }
 
-    /// How long this server had heard nothing from a client that begins a term, if the client was cut off. If it had no term of this server
-    /// before, this is the time since the start, and only the client knows the rest. The answer stays until the client knows of its term,
-    /// because replies can be lost.
+    /// How long this server had heard nothing from a client that begins a term, if the client was
+    /// cut off. If it had no term of this server before, this is the time since the start, and only
+    /// the client knows the rest. The answer stays until the client knows of its term, because
+    /// replies can be lost.
     pub(super) fn away(&mut self, client: ClientId, has_term: bool) -> Option<Duration> {
         if has_term && !self.ended.contains_key(&client) {
             return None;

@@ -1,8 +1,9 @@
 //! A store whose commits wait until clients have been told what changes.
 //!
-//! It finds out what changes by the keys that a transaction writes (`changes`). So it covers all operations, also those that run in the
-//! background. In the same way, it finds the files that a transaction reads although another client has their write lease. If several
-//! servers share the store, `elsewhere` adds their clients.
+//! It finds out what changes by the keys that a transaction writes (`changes`). So it covers all
+//! operations, also those that run in the background. In the same way, it finds the files that a
+//! transaction reads although another client has their write lease. If several servers share the
+//! store, `elsewhere` adds their clients.
 
 mod changes;
 mod elsewhere;
@@ -40,25 +41,30 @@ use crate::{
     store::{inode, session, split_inode_key},
 };
 
-/// How often a change runs again because it has found write leases. Those that it finds after that were given while it ran. Otherwise a
-/// change that reads a whole directory would never end while another host creates files in it.
+/// How often a change runs again because it has found write leases. Those that it finds after that
+/// were given while it ran. Otherwise a change that reads a whole directory would never end while
+/// another host creates files in it.
 const RECALLS_MAX: u32 = 4;
-/// A removal that has waited this long may have waited for the end of a term whose client has turned to another server. That client is a holder
-/// there by now, so the removal runs once more, and asks it (protocol LE5).
+/// A removal that has waited this long may have waited for the end of a term whose client has
+/// turned to another server. That client is a holder there by now, so the removal runs once more,
+/// and asks it (protocol LE5).
 const LONG_WAIT: Duration = Duration::from_millis(200);
 
-/// The client on whose behalf a transaction runs. It is not told of its own changes, because it gets the reply.
+/// The client on whose behalf a transaction runs. It is not told of its own changes, because it
+/// gets the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Author {
     pub(crate) client: ClientId,
     /// It waits until then for the reply.
     pub(crate) deadline: Instant,
-    /// See `Hold::expected`. Before any other file is removed, the author is asked whether it has the file open.
+    /// See `Hold::expected`. Before any other file is removed, the author is asked whether it has
+    /// the file open.
     pub(crate) expected: Option<InodeId>,
     pub(crate) reading: Reading,
     /// See `Operation::is_read`.
     pub(crate) is_read: bool,
-    /// Other requests wait for the transaction, perhaps that of a writer. So it fails instead of waiting for a write lease at another server.
+    /// Other requests wait for the transaction, perhaps that of a writer. So it fails instead of
+    /// waiting for a write lease at another server.
     pub(crate) is_batch: bool,
     /// The inode that the operation may create, if the client has a term. Otherwise 0.
     pub(crate) fresh: InodeId,
@@ -110,7 +116,8 @@ struct Scope {
     is_alone: AtomicBool,
     /// The last `RecallReply::ended` of other servers.
     ended: Mutex<BTreeMap<ProcessId, u64>>,
-    /// Servers whose clients have answered with sessions. They are told `Done` when these are stored.
+    /// Servers whose clients have answered with sessions. They are told `Done` when these are
+    /// stored.
     answered: Mutex<Vec<Pending>>,
 }
 
@@ -155,13 +162,14 @@ impl LeasedKv {
         }
     }
 
-    /// Whether the result of the operation can be older than what other clients have written. Then the client must not keep it.
+    /// Whether the result of the operation can be older than what other clients have written. Then
+    /// the client must not keep it.
     pub(crate) fn has_old(&self) -> bool {
         self.scope.has_old.load(Relaxed)
     }
 
-    /// On a shared store: whether the operation has opened a file that no other client has open for writing, and that no client of another
-    /// server may know.
+    /// On a shared store: whether the operation has opened a file that no other client has open for
+    /// writing, and that no client of another server may know.
     pub(crate) fn is_alone(&self) -> bool {
         self.scope.is_alone.load(Relaxed)
     }
@@ -207,7 +215,8 @@ struct LeasedTransaction {
     scope: Arc<Scope>,
     /// What `LeaseServer::ended_leases` returned at the beginning.
     begun: u64,
-    /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it has no author.
+    /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it
+    /// has no author.
     read: SmallVec<[InodeId; 4]>,
     opened: Vec<InodeId>,
     changes: Changes,
@@ -242,7 +251,8 @@ impl LeasedTransaction {
         self.inner.get(&inode::key(inode), mode).await
     }
 
-    /// How long to wait if other clients have written what the transaction has read. It runs again after that, unless this is `No`.
+    /// How long to wait if other clients have written what the transaction has read. It runs again
+    /// after that, unless this is `No`.
     fn wait(&self, author: Author) -> RecallWait {
         match (author.reading, self.scope.recalls.load(Relaxed)) {
             (Reading::Content, _) | (Reading::Attributes, 0) => RecallWait::Needs,
@@ -252,7 +262,8 @@ impl LeasedTransaction {
         }
     }
 
-    /// Notes that other clients have written what the transaction has read. Returns whether it runs again.
+    /// Notes that other clients have written what the transaction has read. Returns whether it runs
+    /// again.
     fn was_written(&self, wait: RecallWait) -> bool {
         self.scope.recalls.fetch_add(1, Relaxed);
         self.scope.has_old.fetch_or(wait == RecallWait::No, Relaxed);

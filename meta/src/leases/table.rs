@@ -1,7 +1,8 @@
 //! Which clients may know what, and what they have been told. Pure: the caller passes the time.
 //!
-//! **A client that may use a fact is in `holders`,** until it has confirmed a notice about the whole lease, or its term is
-//! over. A change is committed only when each holder besides its author has confirmed the notice, or its term is over.
+//! **A client that may use a fact is in `holders`,** until it has confirmed a notice about the
+//! whole lease, or its term is over. A change is committed only when each holder besides its author
+//! has confirmed the notice, or its term is over.
 
 mod holders;
 
@@ -31,7 +32,8 @@ use super::{
 };
 use crate::{leases::Opened, store::server::leased::Home};
 
-/// When terms have run out, clients need this long to get new ones, and to ask for their open files (protocol LE5).
+/// When terms have run out, clients need this long to get new ones, and to ask for their open files
+/// (protocol LE5).
 pub(super) const RETURN_TIME: Duration = Duration::from_millis(1500);
 /// How often the write leases of clients that are gone are removed, if no other client wants them.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
@@ -138,8 +140,8 @@ pub(super) struct Table {
     current: BTreeMap<ClientId, TermId>,
     holders: HashMap<Fact, BTreeMap<TermId, LeaseHolder>>,
     held: usize,
-    /// On a shared store: the leases on files whose holders have let their terms run out, and until when removals wait for these clients to
-    /// ask another server (protocol LE5).
+    /// On a shared store: the leases on files whose holders have let their terms run out, and until
+    /// when removals wait for these clients to ask another server (protocol LE5).
     missed: BTreeMap<Fact, Instant>,
     pub(super) writers: Writers,
     /// When clients with too many leases were last looked for.
@@ -193,7 +195,8 @@ impl Table {
         }
     }
 
-    /// Whether clients may have lost their terms because this server could not grant any, and have not asked for their open files again.
+    /// Whether clients may have lost their terms because this server could not grant any, and have
+    /// not asked for their open files again.
     pub(super) fn misses_clients(&self, now: impl FnOnce() -> Instant) -> bool {
         // On a shared store, they may have turned to other servers.
         let has_clients = self.marks.is_some() || !self.homes.is_empty();
@@ -204,7 +207,8 @@ impl Table {
         until <= now || self.resumed.is_some_and(|at| at + RETURN_TIME > now)
     }
 
-    /// Until when the removal of these files waits for holders that may be turning to another server.
+    /// Until when the removal of these files waits for holders that may be turning to another
+    /// server.
     pub(super) fn missed_until(
         &mut self,
         facts: &[Fact],
@@ -217,7 +221,8 @@ impl Table {
         ends.max().copied().filter(|end| *end > now)
     }
 
-    /// Takes what a client confirms, and prolongs its term until `until`, or begins the term `new`. `now_ns` is the time of the server's clock.
+    /// Takes what a client confirms, and prolongs its term until `until`, or begins the term `new`.
+    /// `now_ns` is the time of the server's clock.
     pub(super) fn poll(
         &mut self,
         client: ClientId,
@@ -291,7 +296,8 @@ impl Table {
         Begun { reply, wake: None }
     }
 
-    /// Whether a request confirms notices for the first time. Otherwise its answers are old, because it is a copy.
+    /// Whether a request confirms notices for the first time. Otherwise its answers are old,
+    /// because it is a copy.
     pub(super) fn confirms(&self, client: ClientId, request: &FollowRequest) -> bool {
         let term = self.terms.get(&request.term);
         let first = term
@@ -300,7 +306,8 @@ impl Table {
         first.is_some_and(|first| first.number <= request.confirmed)
     }
 
-    /// Lets a lease go on whose end the client is about to confirm, because the client has one of its files open.
+    /// Lets a lease go on whose end the client is about to confirm, because the client has one of
+    /// its files open.
     pub(super) fn go_on(&mut self, term: TermId, inode: InodeId) {
         let holders = self.holders.get_mut(&Fact::Inode(inode).lease());
         if let Some(holder) = holders.and_then(|holders| holders.get_mut(&term)) {
@@ -422,7 +429,8 @@ impl Table {
         })
     }
 
-    /// Makes this server begin as another process (protocol MS7). The terms of the old one are not prolonged.
+    /// Makes this server begin as another process (protocol MS7). The terms of the old one are not
+    /// prolonged.
     pub(super) fn retire(&mut self) {
         (self.process, self.marks) = (None, Some(Marks::default()));
         self.terms.values_mut().for_each(|term| term.is_last = true);
@@ -457,8 +465,8 @@ impl Table {
         true
     }
 
-    /// Gives a client the write lease of a file that it has opened, if no other client may know the file. A file `is_new` if it is
-    /// created only after this call.
+    /// Gives a client the write lease of a file that it has opened, if no other client may know the
+    /// file. A file `is_new` if it is created only after this call.
     pub(super) fn grant_write_lease(
         &mut self,
         client: ClientId,
@@ -494,7 +502,8 @@ impl Table {
         is_granted
     }
 
-    /// Asks the other clients that have the write leases of these files for them. `None` if there are none.
+    /// Asks the other clients that have the write leases of these files for them. `None` if there
+    /// are none.
     pub(super) fn recall(
         &mut self,
         client: ClientId,
@@ -542,8 +551,9 @@ impl Table {
         has_others(self)
     }
 
-    /// Notes that the only client that has a file open for writing may have got its lease from the previous server. No client has the
-    /// session `fresh`: a close that was sent before does not have everything that was written, so it must not end the lease.
+    /// Notes that the only client that has a file open for writing may have got its lease from the
+    /// previous server. No client has the session `fresh`: a close that was sent before does not
+    /// have everything that was written, so it must not end the lease.
     pub(super) fn assume_earlier(&mut self, client: ClientId, inode: InodeId, fresh: SessionId) {
         if let Some(assumed) = self.earlier.assumed(client)
             && !assumed.contains(&inode)
@@ -559,14 +569,16 @@ impl Table {
         }
     }
 
-    /// Whether `assume_earlier` cannot note a lease of one of these files, because another client has one here. That client may have closed the
-    /// file long ago, at another server or with another session, and it may be the one that reads now.
+    /// Whether `assume_earlier` cannot note a lease of one of these files, because another client
+    /// has one here. That client may have closed the file long ago, at another server or with
+    /// another session, and it may be the one that reads now.
     pub(super) fn hides_earlier(&mut self, client: ClientId, inodes: &[InodeId]) -> bool {
         let has_other = |inode: &InodeId| self.writers.other(*inode, client).is_some();
         inodes.iter().any(has_other) && self.earlier.assumed(client).is_some()
     }
 
-    /// Removes the notices that need not be waited for any more. Returns until when to wait at most for the next one.
+    /// Removes the notices that need not be waited for any more. Returns until when to wait at most
+    /// for the next one.
     pub(super) fn still_waits(&self, notified: &mut Notified, now: Instant) -> Option<Instant> {
         notified.retain(|(id, number)| {
             let term = self.terms.get(id);

@@ -129,7 +129,8 @@ async fn a_change_waits_until_all_others_have_confirmed() {
 
     let mut change = pin!(leases.change(author(WRITER), vec![name("b")]));
     assert!(change.as_mut().now_or_never().is_none());
-    // While it is under way, others must not keep answers about the name or the whole directory. Other names are not concerned.
+    // While it is under way, others must not keep answers about the name or the whole directory.
+    // Other names are not concerned.
     for fact in [name("b"), Fact::Names(DIRECTORY)] {
         assert!(!reader.reads(&fact) && writer.reads(&fact));
     }

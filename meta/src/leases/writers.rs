@@ -1,8 +1,9 @@
-//! Write leases: the files that only one client writes and that no other client has looked at since (protocol LE10). The client keeps what it
-//! writes, and its length and times, until the server asks for them.
+//! Write leases: the files that only one client writes and that no other client has looked at since
+//! (protocol LE10). The client keeps what it writes, and its length and times, until the server
+//! asks for them.
 //!
-//! **A lease ends only when its client has ended or given back each of its sessions, or is gone** (protocol DU1). While it lasts, no other
-//! client has a session that writes the file.
+//! **A lease ends only when its client has ended or given back each of its sessions, or is gone**
+//! (protocol DU1). While it lasts, no other client has a session that writes the file.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
@@ -23,8 +24,9 @@ const WRITERS_MAX: usize = 1_000_000;
 const OPENS_MAX: usize = 64;
 /// The most sessions of a lease, with those for old data.
 const SESSIONS_MAX: usize = 1024;
-/// After another client has used a file, no client gets its write lease for this long. Otherwise a program that opens the file again and
-/// again would always have it, and others would never read the file.
+/// After another client has used a file, no client gets its write lease for this long. Otherwise a
+/// program that opens the file again and again would always have it, and others would never read
+/// the file.
 pub(super) const CONTENDED: Duration = Duration::from_secs(10);
 /// With more such files, those that are contended no more are forgotten.
 const CONTENDED_MAX: usize = 10_000;
@@ -35,8 +37,9 @@ const SLOTS: u64 = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Writer {
     pub(super) client: ClientId,
-    /// The sessions with which the client has got the lease, each with the term in which it was asked to give it back. Each open has
-    /// another session, so neither a late copy of a request nor an open that fails can end the lease of another one.
+    /// The sessions with which the client has got the lease, each with the term in which it was
+    /// asked to give it back. Each open has another session, so neither a late copy of a request
+    /// nor an open that fails can end the lease of another one.
     pub(super) sessions: Vec<(SessionId, Option<TermId>)>,
     /// Since when others wait for the client.
     recalled: Option<Instant>,
@@ -54,11 +57,12 @@ pub(super) struct Writers {
     opening: HashMap<InodeId, Vec<ClientId>>,
     /// The clients that were asked for a lease and have given back none since then.
     unanswered: BTreeMap<ClientId, Instant>,
-    /// How many leases have ended, and the last ones for each slot. A transaction that began before may have read the file as it was
-    /// before the client has reported its writes.
+    /// How many leases have ended, and the last ones for each slot. A transaction that began before
+    /// may have read the file as it was before the client has reported its writes.
     ended: u64,
     last_ended: Vec<Ended>,
-    /// The number with which leases of the previous server have ended for the last time. Their files are not known.
+    /// The number with which leases of the previous server have ended for the last time. Their
+    /// files are not known.
     ended_earlier: u64,
 }
 
@@ -114,7 +118,8 @@ impl Writers {
         !is_refused && self.assume(client, opened)
     }
 
-    /// Notes a lease that protects data which the client has already. Returns false if another client has the lease or is opening the file.
+    /// Notes a lease that protects data which the client has already. Returns false if another
+    /// client has the lease or is opening the file.
     pub(super) fn assume(&mut self, client: ClientId, Opened { inode, session }: Opened) -> bool {
         let mut opening = self.opening.get(&inode).into_iter().flatten();
         let writer = match self.files.entry(inode) {
@@ -161,13 +166,15 @@ impl Writers {
         }
     }
 
-    /// Ends all leases of the clients that are gone. They have reported nothing, so no transaction has to run again.
+    /// Ends all leases of the clients that are gone. They have reported nothing, so no transaction
+    /// has to run again.
     pub(super) fn end_all(&mut self, is_gone: impl Fn(ClientId) -> bool) {
         self.files.retain(|_, writer| !is_gone(writer.client));
         self.unanswered.retain(|client, _| !is_gone(*client));
     }
 
-    /// Notes that another client wants to use a file. Returns its lease, and since when others wait for its client.
+    /// Notes that another client wants to use a file. Returns its lease, and since when others wait
+    /// for its client.
     pub(super) fn recall(
         &mut self,
         inode: InodeId,
@@ -216,7 +223,8 @@ impl Writers {
         self.ended_earlier = self.ended;
     }
 
-    /// Whether another client has the write lease of one of these files, or had it when `ended` returned this number.
+    /// Whether another client has the write lease of one of these files, or had it when `ended`
+    /// returned this number.
     pub(super) fn were_written(&self, inodes: &[InodeId], client: ClientId, number: u64) -> bool {
         let was_written = |inode: &InodeId| {
             self.other(*inode, client).is_some() || self.has_ended_since(*inode, client, number)

@@ -45,7 +45,8 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 /// The local stores of one server. Errors are sentences for the operator.
 #[async_trait]
 pub trait Caches: Send + Sync + 'static {
-    /// Opens the store again, or creates an empty one. `None` if it is damaged. The caller has dropped all caches.
+    /// Opens the store again, or creates an empty one. `None` if it is damaged. The caller has
+    /// dropped all caches.
     async fn open(&self) -> Result<Option<Arc<dyn Cache>>, String>;
 
     /// Creates a second, empty store. The caller has dropped all caches.
@@ -54,7 +55,8 @@ pub trait Caches: Send + Sync + 'static {
     /// Replaces the store by the second one. The caller has dropped all caches.
     async fn replace(&self) -> Result<(), String>;
 
-    /// If an operator wants the store to replace the namespace on the chains: what `EndOfLog::text` returned then.
+    /// If an operator wants the store to replace the namespace on the chains: what `EndOfLog::text`
+    /// returned then.
     fn choice(&self) -> Option<String> {
         None
     }
@@ -88,7 +90,8 @@ impl EndOfLog {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Whether no change was stored since `chosen` was the text. An attempt that was killed may have sealed the logs meanwhile.
+    /// Whether no change was stored since `chosen` was the text. An attempt that was killed may
+    /// have sealed the logs meanwhile.
     pub(super) fn is_as_chosen(&self, chosen: &str) -> bool {
         let is_same = |((log, length), chosen): (&(NamespaceFile, u64), &str)| {
             (length.saturating_sub(SEALS_MAX)..=*length).any(|length| line(log, length) == chosen)
@@ -112,8 +115,8 @@ fn line(log: &NamespaceFile, length: u64) -> String {
     format!("Log {} has {length} bytes.", log.id)
 }
 
-/// Lets the store in the data directory of a stopped metadata server replace the namespace on the chains, at the next start of that server.
-/// It does so only if the log still has this end.
+/// Lets the store in the data directory of a stopped metadata server replace the namespace on the
+/// chains, at the next start of that server. It does so only if the log still has this end.
 ///
 /// # Errors
 /// When this is no such directory, or a server uses it.
@@ -156,7 +159,8 @@ impl Directories {
         }
     }
 
-    /// Waits until nothing uses the files of a store any more. Its threads find them by their paths.
+    /// Waits until nothing uses the files of a store any more. Its threads find them by their
+    /// paths.
     async fn until_released(&self, name: &str) -> Result<(), String> {
         let (path, deadline) = (self.data.join(name), self.env.now() + RELEASE_LIMIT);
         while EmbeddedKv::is_open(&path) {

@@ -29,7 +29,8 @@ use super::{
 use crate::rules::chain_picker::ChainPicker;
 
 const IMAGE_CHUNK_SIZE: u32 = 1 << 20;
-/// A start with an empty directory needs all chains of the image. A log has one chain, so that few failures make changes wait.
+/// A start with an empty directory needs all chains of the image. A log has one chain, so that few
+/// failures make changes wait.
 const IMAGE_STRIPE_SIZE: u32 = 4;
 /// How much is read or written at a time. It is a multiple of both sizes of chunks.
 const PIECE_BYTES: u64 = 4 << 20;
@@ -151,7 +152,8 @@ impl Files {
             .await
     }
 
-    /// Appends an entry if the log ends at `cursor`. Returns the new end, and whether a chunk was created.
+    /// Appends an entry if the log ends at `cursor`. Returns the new end, and whether a chunk was
+    /// created.
     pub(super) async fn append(
         &self,
         log: &NamespaceFile,
@@ -185,7 +187,8 @@ impl Files {
         Ok((end, has_created))
     }
 
-    /// Appends a byte that is no entry, if the log has this length. From then on, no server can follow the log or append to it.
+    /// Appends a byte that is no entry, if the log has this length. From then on, no server can
+    /// follow the log or append to it.
     pub(super) async fn seal(&self, log: &NamespaceFile, length: u64) -> Result<(), Status> {
         let range = WriteRange {
             inode: log.id,
@@ -238,7 +241,8 @@ impl Files {
         ))
     }
 
-    /// Writes a version of a store, which has applied the log up to `position`. Returns the file and its length.
+    /// Writes a version of a store, which has applied the log up to `position`. Returns the file
+    /// and its length.
     pub(super) async fn new_image(
         &self,
         store: &dyn Frozen,
@@ -308,7 +312,8 @@ impl Files {
         Ok(disks.any(|it| it.used_bytes > it.capacity_bytes / 200 * (100 + NEW_CHUNK_PERCENT)))
     }
 
-    /// Replaces the record `before`. Returns when the storage nodes have stored the new one, and this server knows it.
+    /// Replaces the record `before`. Returns when the storage nodes have stored the new one, and
+    /// this server knows it.
     pub(super) async fn record(
         &self,
         namespace: NamespaceId,
@@ -331,7 +336,8 @@ impl Files {
         self.map_with(version).await.map(drop)
     }
 
-    /// Removes the files that can never be in a record again, because `files` is recorded: old ones, and those of servers that failed.
+    /// Removes the files that can never be in a record again, because `files` is recorded: old
+    /// ones, and those of servers that failed.
     pub(super) async fn remove_others(&self, files: &StoredNamespace) -> Result<(), Status> {
         let map = self.routing.current();
         let chains: BTreeSet<&_> = map

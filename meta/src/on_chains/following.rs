@@ -1,4 +1,5 @@
-//! What a server does until it serves: it gets a store that is a cache of the log, and applies the log (protocol NL4, NL6 and NL8).
+//! What a server does until it serves: it gets a store that is a cache of the log, and applies the
+//! log (protocol NL4, NL6 and NL8).
 
 use std::{sync::Arc, time::Duration};
 
@@ -191,7 +192,8 @@ impl LogKeeper {
         self.caches.end_choice().map_err(Failure::Other)
     }
 
-    /// For good, because a later pause of the other server must not make this one replace all that it has stored since.
+    /// For good, because a later pause of the other server must not make this one replace all that
+    /// it has stored since.
     fn refuse_choice(&self) -> Failure {
         let refusal = "does not replace the namespace, because another metadata server runs, or the log has changed since the command. Stop all \
                        of them, and run `penstock admin backup continue` again";
@@ -199,7 +201,8 @@ impl LogKeeper {
         ended.map_or_else(Failure::Other, |()| self.other(refusal))
     }
 
-    /// Writes an image of a store and an empty log, and records them. They replace `before` if its log still has this end.
+    /// Writes an image of a store and an empty log, and records them. They replace `before` if its
+    /// log still has this end.
     async fn publish(
         &self,
         before: Option<(&StoredNamespace, &EndOfLog)>,
@@ -218,7 +221,8 @@ impl LogKeeper {
             .files
             .new_image(&*Applied::of(&*found.cache).await?.0, position)
             .await?;
-        // The image can take long, and another server may begin to serve at any time before the record.
+        // The image can take long, and another server may begin to serve at any time before the
+        // record.
         for (old, length) in before.iter().flat_map(|(_, end)| &end.0) {
             match self.files.seal(old, *length).await {
                 Err(status) if status.code == StatusCode::NotAtEnd => {
@@ -301,7 +305,8 @@ impl LogKeeper {
             .ok_or(Failure::Overtaken)
     }
 
-    /// Applies the log until this server may take over. Returns the end of the log, which can be behind the last entry.
+    /// Applies the log until this server may take over. Returns the end of the log, which can be
+    /// behind the last entry.
     pub(super) async fn follow(
         &self,
         cache: &dyn Cache,

@@ -1,7 +1,8 @@
 //! The bytes of logs and images (docs/internals/format/namespace-log.md). Pure.
 //!
-//! An append is atomic only within a chunk. So an entry is cut into fragments that never cross the border of a chunk, as in the log of
-//! LevelDB. The checksum of a fragment continues that of the previous one, so a `Cursor` identifies all bytes before it.
+//! An append is atomic only within a chunk. So an entry is cut into fragments that never cross the
+//! border of a chunk, as in the log of LevelDB. The checksum of a fragment continues that of the
+//! previous one, so a `Cursor` identifies all bytes before it.
 //!
 //! ```text
 //! fragment = u32 CRC32C | u32 length of the payload | u8 flags | payload | zeros, if no other fragment fits into the chunk
@@ -15,7 +16,8 @@ const HEADER: usize = 9;
 /// The flags of the fragments with which an entry begins and ends.
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
-/// A longer entry is damaged. A batch has at most one transaction of the largest size, and a change needs at most 17 times its size.
+/// A longer entry is damaged. A batch has at most one transaction of the largest size, and a change
+/// needs at most 17 times its size.
 const ENTRY_BYTES_MAX: usize = 20 * kv::limits::TRANSACTION_BYTES_MAX;
 
 /// A place between two fragments of a file.
@@ -39,7 +41,8 @@ pub(super) struct Position {
 /// The beginning of an entry. Changes of the store follow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Head {
-    /// A batch, which may be empty. `None` says that no server serves: the log is new, or its writer has left.
+    /// A batch, which may be empty. `None` says that no server serves: the log is new, or its
+    /// writer has left.
     Batch { writer: Option<u64> },
     /// The log continues in this file.
     Next(InodeId),
@@ -69,7 +72,8 @@ impl Cursor {
         usize::try_from(left).expect("it fits into a u32")
     }
 
-    /// Moves behind a fragment, which is given without its checksum. Returns the number of zeros that follow it.
+    /// Moves behind a fragment, which is given without its checksum. Returns the number of zeros
+    /// that follow it.
     fn pass(&mut self, fragment: &[u8], chunk_size: u32) -> usize {
         let length = 4 + fragment.len();
         let left = self.left_in_chunk(chunk_size) - length;

@@ -1,4 +1,5 @@
-//! What the server that serves does: it appends the commits to the log, and writes new images (protocol NL2 to NL5).
+//! What the server that serves does: it appends the commits to the log, and writes new images
+//! (protocol NL2 to NL5).
 
 use std::{convert::Infallible, time::Duration};
 
@@ -42,7 +43,8 @@ impl Appender<'_> {
         let (end, has_created) = match files.append(&self.log, self.end, head, changes).await {
             Err(status) if status.code == StatusCode::NotAtEnd => return Err(Failure::Overtaken),
             Err(status) if status.code == StatusCode::NoSpace => {
-                // The transactions run again when this server is back. They must not be in its way then.
+                // The transactions run again when this server is back. They must not be in its way
+                // then.
                 self.keeper
                     .kv
                     .set_short_until(env.now() + 10 * SPACE_INTERVAL);
@@ -50,7 +52,8 @@ impl Appender<'_> {
             }
             appended => appended?,
         };
-        // In a log that was removed, an append can create a chunk, or continue one that another late server has created.
+        // In a log that was removed, an append can create a chunk, or continue one that another
+        // late server has created.
         let is_doubtful = has_created
             || self
                 .appended
@@ -146,7 +149,8 @@ impl LogKeeper {
             appended: None,
             applied: &position,
         };
-        // Requests of an earlier time may still run. Their transactions must not begin before the leases of other servers are known.
+        // Requests of an earlier time may still run. Their transactions must not begin before the
+        // leases of other servers are known.
         appender
             .append(
                 Head::Batch {

@@ -1,5 +1,5 @@
-//! ACLs in the form of the extended attributes that Linux uses for them (protocol N9). They are stored in the inode, so
-//! that a permission check reads nothing else.
+//! ACLs in the form of the extended attributes that Linux uses for them (protocol N9). They are
+//! stored in the inode, so that a permission check reads nothing else.
 
 use types::{
     acl::{ACCESS_ATTRIBUTE, Acl, DEFAULT_ATTRIBUTE},
@@ -55,12 +55,12 @@ pub fn get(inode: &Inode, kind: Kind) -> Option<Vec<u8>> {
     acl.map(|acl| acl.to_attribute())
 }
 
-/// Sets an ACL from the value of the attribute, or removes it. The rights of the owner and of others, and the mask, are
-/// stored in the mode.
+/// Sets an ACL from the value of the attribute, or removes it. The rights of the owner and of
+/// others, and the mask, are stored in the mode.
 ///
 /// # Errors
-/// As in Linux: NotPermitted for all users but the owner, InvalidArgument, NotSupported for symlinks, AccessDenied for
-/// the default ACL of a file.
+/// As in Linux: NotPermitted for all users but the owner, InvalidArgument, NotSupported for
+/// symlinks, AccessDenied for the default ACL of a file.
 pub fn set(
     who: &Identity,
     inode: &mut Inode,
@@ -85,8 +85,9 @@ pub fn set(
         (Kind::Access, None) => inode.acls.access = None,
         (Kind::Access, Some(acl)) => {
             inode.mode = inode.mode & !RIGHTS_MASK | acl.mode;
-            // The client's kernel does not check this. A file keeps its setgid bit only if the caller is certainly a
-            // member of the group. On a directory the bit gives no additional rights.
+            // The client's kernel does not check this. A file keeps its setgid bit only if the
+            // caller is certainly a member of the group. On a directory the bit gives no additional
+            // rights.
             let may_stay = match inode.kind() {
                 FileKind::Directory => who.may_be_member(inode.gid),
                 _ => who.is_member(inode.gid),

@@ -1,5 +1,6 @@
-//! What other operations do for quotas and cache directories (protocol QU1, QU2, TR6). `naming` and `resizing` call these functions, and so does
-//! `unlink::drop_link`. They read nothing if neither the inode nor its directory is counted.
+//! What other operations do for quotas and cache directories (protocol QU1, QU2, TR6). `naming` and
+//! `resizing` call these functions, and so does `unlink::drop_link`. They read nothing if neither
+//! the inode nor its directory is counted.
 
 use kv::Transaction;
 use types::{
@@ -19,8 +20,8 @@ use crate::{
     },
 };
 
-/// An operation that adds at most this part of what is free needs no admission. So each request that runs at the same time as the last
-/// one can exceed a limit by this part.
+/// An operation that adds at most this part of what is free needs no admission. So each request
+/// that runs at the same time as the last one can exceed a limit by this part.
 const UNCHECKED_SHARE: u64 = 1000;
 /// The most names of one inode that a cache remembers. They are part of one record.
 const NAMES_MAX: usize = 64;
@@ -116,7 +117,8 @@ pub(super) async fn touch(
     Ok(())
 }
 
-/// Makes an inode count for another quota or cache, or for none. Only one of its names is known to be there.
+/// Makes an inode count for another quota or cache, or for none. Only one of its names is known to
+/// be there.
 pub(super) fn set_top(
     member: &mut LimitMember,
     inode: &Inode,
@@ -179,7 +181,8 @@ pub(super) async fn add_cached_name(
     touch(txn, ctx, member).await
 }
 
-/// Forgets a name that an inode had in its cache. With the last one, it stops counting for the cache.
+/// Forgets a name that an inode had in its cache. With the last one, it stops counting for the
+/// cache.
 pub(super) fn forget_cached_name(member: &mut LimitMember, inode: &Inode, name: Name<'_>) {
     let count = member.names.len();
     member.names.retain(|it| Name::new(it.0, &it.1) != name);
@@ -209,7 +212,8 @@ pub(super) async fn save(
     }
 }
 
-/// Counts an inode that is new in a directory, under this name or without one. It must be as it is stored.
+/// Counts an inode that is new in a directory, under this name or without one. It must be as it is
+/// stored.
 pub(super) async fn enter(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -267,7 +271,8 @@ pub(super) async fn adopt(
     save(txn, inode, &LimitMember::default(), &new).await
 }
 
-/// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one with the same path.
+/// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one
+/// with the same path.
 async fn name_directory(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -295,7 +300,8 @@ async fn linked(
         (own, other) if own == other => {}
         (None, _) => set_top(member, inode, LimitKind::Quota, quota),
         (Some(own), other) => {
-            // If the file has a name outside of its quota, or a count is under way, the new name may be beside an old one.
+            // If the file has a name outside of its quota, or a count is under way, the new name
+            // may be beside an old one.
             let mut is_foreign = member.names_outside == 0 && other.is_some();
             for top in other.into_iter().chain([own]) {
                 is_foreign = is_foreign && completeness(txn, top).await? == Some(true);
@@ -339,7 +345,8 @@ pub(super) async fn unlinked(
         } else if old.names_outside >= inode.nlink {
             match completeness(txn, top).await? {
                 Some(true) | None => set_top(&mut new, inode, LimitKind::Quota, None),
-                // A count that is under way takes the names that it has not reached for outside ones.
+                // A count that is under way takes the names that it has not reached for outside
+                // ones.
                 Some(false) => new.names_outside -= 1,
             }
         }
@@ -347,7 +354,8 @@ pub(super) async fn unlinked(
     save(txn, inode, &old, &new).await
 }
 
-/// Counts an inode that was renamed from one name to another. If it `stays`, it must not count for other limits than before.
+/// Counts an inode that was renamed from one name to another. If it `stays`, it must not count for
+/// other limits than before.
 pub(super) async fn moved(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -377,7 +385,8 @@ pub(super) async fn moved(
         new.names.retain(|it| (it.0, &*it.1) != (from.id, old_name));
         add_cached_name(txn, ctx, inode, &mut new, Name::new(to.id, name)).await?;
         if is_directory {
-            // Programs fill a directory and then rename it, so that others find all of its content or none.
+            // Programs fill a directory and then rename it, so that others find all of its content
+            // or none.
             if old.is_incomplete {
                 return Err(MetaError::Incomplete { inode: inode.id });
             }
@@ -405,7 +414,8 @@ pub(super) async fn keep_directory(
     Ok(())
 }
 
-/// Why the data of a file may have changed. A quota refuses none of them: the data is written already, and a truncate adds none.
+/// Why the data of a file may have changed. A quota refuses none of them: the data is written
+/// already, and a truncate adds none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resize {
     /// A writer has reported it.
@@ -435,7 +445,8 @@ pub(super) async fn resized(
     if is_last || why == Resize::Truncate {
         new.reserved = 0;
     }
-    // The end of the session of a removed file must not wait, because a cache that removes files can cause it.
+    // The end of the session of a removed file must not wait, because a cache that removes files
+    // can cause it.
     if why == Resize::Close && inode.nlink > 0 {
         count_cached(txn, inode, &mut new).await?;
         admit(txn, ctx, LimitKind::Cache, &old, &new).await?;

@@ -1,4 +1,5 @@
-//! The requests about filesets, snapshots, clones and the trash, and the transactions of their background work.
+//! The requests about filesets, snapshots, clones and the trash, and the transactions of their
+//! background work.
 
 pub(crate) mod clones;
 pub(crate) mod conversions;

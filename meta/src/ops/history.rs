@@ -1,5 +1,5 @@
-//! What other operations do for filesets, snapshots and the trash. Nothing here reads a key for an inode that is in no fileset and has
-//! no layers.
+//! What other operations do for filesets, snapshots and the trash. Nothing here reads a key for an
+//! inode that is in no fileset and has no layers.
 
 pub(crate) mod copies;
 pub(crate) mod membership;

@@ -1,4 +1,5 @@
-//! The only way to give an inode a name. So no operation can forget quotas and caches, or that files of data sets cannot change.
+//! The only way to give an inode a name. So no operation can forget quotas and caches, or that
+//! files of data sets cannot change.
 
 use kv::Transaction;
 use types::{
@@ -36,10 +37,12 @@ pub(super) enum Naming<'a> {
     },
 }
 
-/// Gives an inode a name, stores it, and returns it. The caller has checked the permissions of the user, and that the name is free.
+/// Gives an inode a name, stores it, and returns it. The caller has checked the permissions of the
+/// user, and that the name is free.
 ///
 /// # Errors
-/// OfDataSet, NeedsCopy; NotPermitted if the inode is protected; LinkLimit; those of quotas and caches.
+/// OfDataSet, NeedsCopy; NotPermitted if the inode is protected; LinkLimit; those of quotas and
+/// caches.
 pub(super) async fn give_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -1,5 +1,5 @@
-//! The only way for a request to store another length of a file. So no operation can forget quotas and caches, or that files of data sets
-//! cannot change.
+//! The only way for a request to store another length of a file. So no operation can forget quotas
+//! and caches, or that files of data sets cannot change.
 
 use kv::Transaction;
 use types::{
@@ -21,7 +21,8 @@ use crate::{
 /// Raises the length of a file to that of a report.
 ///
 /// # Errors
-/// TruncateVersionMismatch if the report is from before a truncate; FileTooLarge; InvalidArgument if the inode is no file.
+/// TruncateVersionMismatch if the report is from before a truncate; FileTooLarge; InvalidArgument
+/// if the inode is no file.
 pub(super) fn take_report(inode: &mut Inode, report: LengthReport) -> Result<(), MetaError> {
     let InodeData::File {
         length,

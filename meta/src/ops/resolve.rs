@@ -1,7 +1,8 @@
-//! Finds the inodes for a directory and a name, with the checks that all operations on names start with.
+//! Finds the inodes for a directory and a name, with the checks that all operations on names start
+//! with.
 //!
-//! The order of the checks is that of Linux: search permission, existence, write permission. A removed directory is
-//! reported as `Stale`, and the client's kernel then resolves the path again.
+//! The order of the checks is that of Linux: search permission, existence, write permission. A
+//! removed directory is reported as `Stale`, and the client's kernel then resolves the path again.
 
 use kv::{ReadMode, Reads, Transaction};
 use types::{
@@ -37,7 +38,8 @@ pub fn check_name(name: &[u8]) -> Result<(), MetaError> {
     }
 }
 
-/// Checks the names that lead to a directory, and the name after which a page begins, which can be empty.
+/// Checks the names that lead to a directory, and the name after which a page begins, which can be
+/// empty.
 ///
 /// # Errors
 /// As `check_name`.
@@ -62,7 +64,8 @@ pub fn keys(parent: InodeId, name: &[u8]) -> Vec<Vec<u8>> {
     ]
 }
 
-/// The keys that are read to change a name: also the content of the directory, which is part of the result, and its quota.
+/// The keys that are read to change a name: also the content of the directory, which is part of the
+/// result, and its quota.
 pub fn keys_to_change(parent: InodeId, name: &[u8]) -> Vec<Vec<u8>> {
     let mut keys = keys(parent, name);
     keys.extend(store::content_keys(parent));
@@ -107,8 +110,8 @@ pub async fn unfilled_directory(
     Ok(directory)
 }
 
-/// The directory, if `who` may create `name` in it and the name does not exist. Conflicts when the name is created or
-/// the directory's inode changes.
+/// The directory, if `who` may create `name` in it and the name does not exist. Conflicts when the
+/// name is created or the directory's inode changes.
 ///
 /// # Errors
 /// As `directory`, `check_name`; Exists.
@@ -177,7 +180,8 @@ pub async fn lookup_name(
     })))
 }
 
-/// Reads at once what a change of a name needs after `keys_to_change`: the inode with its sessions, and the limits of the directory.
+/// Reads at once what a change of a name needs after `keys_to_change`: the inode with its sessions,
+/// and the limits of the directory.
 pub async fn prefetch_change(
     txn: &mut dyn Transaction,
     directory: &Inode,

@@ -1,4 +1,5 @@
-//! Takes and removes snapshots (protocol SN1, SN8). A snapshot has a name as long as its directory is in `.snapshots`.
+//! Takes and removes snapshots (protocol SN1, SN8). A snapshot has a name as long as its directory
+//! is in `.snapshots`.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -37,7 +38,8 @@ use crate::{
 /// The most snapshots with names of one fileset.
 pub const SNAPSHOTS_MAX: usize = 1024;
 
-/// Takes a snapshot without a name. The caller has to give it a reference, and must read again what it is about to change.
+/// Takes a snapshot without a name. The caller has to give it a reference, and must read again what
+/// it is about to change.
 ///
 /// # Errors
 /// `Need::Settle` unless `WORK` of the fileset is empty.
@@ -90,7 +92,8 @@ pub(crate) const NO_FILESET: MetaError = MetaError::InvalidArgument {
     reason: "the directory is not the top of a fileset",
 };
 
-/// Takes a snapshot with a name. `scheduled_by` is the user whose schedule does that. Returns its directory, and `.snapshots`.
+/// Takes a snapshot with a name. `scheduled_by` is the user whose schedule does that. Returns its
+/// directory, and `.snapshots`.
 pub(crate) async fn create(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -155,7 +158,8 @@ async fn provide_directory(
         .more_inodes
         .first()
         .ok_or(MetaError::Needs(Need::Inodes(1)))?;
-    // The kernel checks the mode before it passes on a mkdir. The server decides who may take and remove snapshots.
+    // The kernel checks the mode before it passes on a mkdir. The server decides who may take and
+    // remove snapshots.
     let owner = Ownership {
         uid: 0,
         gid: 0,
@@ -243,7 +247,8 @@ pub(crate) fn top_of(shown: &Inode) -> Result<SnapshotTop, MetaError> {
         .ok_or(MetaError::InSnapshot)
 }
 
-/// Takes the name of a snapshot away. The collector removes its directory, and with that its references.
+/// Takes the name of a snapshot away. The collector removes its directory, and with that its
+/// references.
 pub(crate) async fn remove(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -259,8 +264,9 @@ pub(crate) async fn remove(
     naming::remove_directory(txn, ctx, directory, name, shown).await
 }
 
-/// To be called before a user removes a directory. If it is the top of a fileset, no path would lead to its snapshots and its trash any more,
-/// unless an outer trash keeps it for at least as long (protocol TS4).
+/// To be called before a user removes a directory. If it is the top of a fileset, no path would
+/// lead to its snapshots and its trash any more, unless an outer trash keeps it for at least as
+/// long (protocol TS4).
 ///
 /// # Errors
 /// HasSnapshots, KeepsTrash.
@@ -278,7 +284,8 @@ pub(crate) async fn release_top(
         if id == own {
             kept = fileset.trash_seconds;
         } else if fileset.trash_seconds > outer
-            // After a rename that has failed, a directory can have a fileset that is not above it (protocol TS5).
+            // After a rename that has failed, a directory can have a fileset that is not above it
+            // (protocol TS5).
             && membership::is_below(txn, directory, fileset.top).await?
         {
             outer = fileset.trash_seconds;

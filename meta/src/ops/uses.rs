@@ -1,6 +1,8 @@
-//! Which inodes each request names, and how it uses them. For a client with a grant, this is checked before the operation runs (protocol AU8).
+//! Which inodes each request names, and how it uses them. For a client with a grant, this is
+//! checked before the operation runs (protocol AU8).
 //!
-//! Invariant: an operation reaches other inodes only through the names in these. So it stays in the tree of the grant.
+//! Invariant: an operation reaches other inodes only through the names in these. So it stays in the
+//! tree of the grant.
 
 use kv::{ReadMode, Transaction};
 use types::{
@@ -25,7 +27,8 @@ pub trait Using: Rpc {
     fn uses(request: &Self::Request) -> Option<Uses>;
 }
 
-/// Checks a request of a client with this grant. Returns whether the client may list all directories that the request names.
+/// Checks a request of a client with this grant. Returns whether the client may list all
+/// directories that the request names.
 pub(super) async fn check(
     txn: &mut dyn Transaction,
     grant: &Grant,
@@ -39,7 +42,8 @@ pub(super) async fn check(
     store::inode::prefetch(txn, uses.inodes.iter().map(|(inode, _)| *inode)).await?;
     let mut may_list = true;
     for (inode, used) in uses.inodes {
-        // Without a conflict, because the tree of an inode with content never changes. The operation reports an inode that does not exist.
+        // Without a conflict, because the tree of an inode with content never changes. The
+        // operation reports an inode that does not exist.
         if let Some(inode) = store::inode::load(txn, inode, ReadMode::Snapshot).await? {
             grant::check(grant, &inode, used)?;
             let is_about_names =
@@ -90,7 +94,8 @@ uses! {
     Unlink(it): false, [it.parent => Use::Change];
     Rmdir(it): false, [it.parent => Use::Change];
     Rename(it): false, [it.parent => Use::Change, it.new_parent => Use::Change];
-    // The operation checks the permissions inside of the directory, which lies in the same tree with all of its content.
+    // The operation checks the permissions inside of the directory, which lies in the same tree
+    // with all of its content.
     RemoveSmallTree(it): false, [it.parent => Use::Change];
     CreateUnnamed(it): false, [it.parent => Use::Change];
     Publish(it): false, [it.parent => Use::Change, it.inode => Use::Link, it.inode => Use::Write];
@@ -120,7 +125,8 @@ uses! {
     ProvideClone(it): false, [it.tree.parent => Use::Change, it.source => Use::Read];
     Thaw(it): true, [it.inode => Use::Write];
     ShareLayers(it): false, [it.source => Use::Read, it.destination => Use::Write];
-    // All that these operations reach lies below the directory, and they check the permissions of the user there.
+    // All that these operations reach lies below the directory, and they check the permissions of
+    // the user there.
     SetFileset(it): false, [it.directory => Use::Change];
     GetFileset(it): false, [it.directory => Use::Search];
     SetConversion(it): false, [it.directory => Use::Change];

@@ -27,7 +27,8 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
     /// Removes the chunks of a file that has no writers any more; returns how many there were.
     async fn remove(&self, inode: InodeId, layout: &Layout) -> Result<u64, Status>;
 
-    /// Finds the chunks of a file from the one that would hold the byte at offset `length`. Also returns whether there may be more.
+    /// Finds the chunks of a file from the one that would hold the byte at offset `length`. Also
+    /// returns whether there may be more.
     async fn behind(
         &self,
         inode: InodeId,
@@ -35,8 +36,9 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
         length: u64,
     ) -> Result<(Vec<FoundChunk>, bool), Status>;
 
-    /// Cuts the chunks that `behind` has found. A chunk is cut only in the version in which it was found, so that a
-    /// late call removes no newer data. Returns `ChunkChanged` when a chunk was written to since.
+    /// Cuts the chunks that `behind` has found. A chunk is cut only in the version in which it was
+    /// found, so that a late call removes no newer data. Returns `ChunkChanged` when a chunk was
+    /// written to since.
     async fn cut(
         &self,
         inode: InodeId,
@@ -67,7 +69,8 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
     /// Whether a chain has chunks of a file.
     async fn has_chunks_on(&self, chain: ChainId, inode: InodeId) -> Result<bool, Status>;
 
-    /// Sets the markers of layers on one chain, and returns the last chunk of each there (protocol LY4).
+    /// Sets the markers of layers on one chain, and returns the last chunk of each there
+    /// (protocol LY4).
     async fn seal_on(
         &self,
         chain: ChainId,
@@ -113,7 +116,8 @@ pub(crate) async fn lengths_of(
     futures::future::try_join_all(Vec::from_iter(lists)).await
 }
 
-/// Removes the chunks of a layer from a chain. Readers that still know the layer then get an error instead of zeros (protocol LY8).
+/// Removes the chunks of a layer from a chain. Readers that still know the layer then get an error
+/// instead of zeros (protocol LY8).
 pub(crate) async fn retire_on(
     chunks: &dyn Chunks,
     chain: ChainId,
@@ -123,7 +127,8 @@ pub(crate) async fn retire_on(
     chunks.remove_from(chain, layer).await
 }
 
-/// Removes the chunks of a removed file from a chain. A server may have sealed them, and died before it stored that.
+/// Removes the chunks of a removed file from a chain. A server may have sealed them, and died
+/// before it stored that.
 pub(crate) async fn remove_on(
     chunks: &dyn Chunks,
     chain: ChainId,

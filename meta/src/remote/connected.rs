@@ -26,7 +26,8 @@ use types::{
 
 use crate::remote::{chunks::Chunks, cluster::Cluster};
 
-/// How long a request waits for unavailable storage. This is shorter than clients wait for a metadata server.
+/// How long a request waits for unavailable storage. This is shorter than clients wait for a
+/// metadata server.
 pub(crate) const CHUNKS_LIMIT: Duration = Duration::from_secs(30);
 const _: () = assert!(exceeds(OPERATION_LIMIT, &[CHUNKS_LIMIT]));
 

@@ -1,8 +1,9 @@
 //! Chooses the chains of new files.
 //!
-//! Files start at consecutive positions of the chain table, so that small files spread evenly. A random seed orders the
-//! stripe of each file, so that files which are written at the same time do not load the same chains one after the
-//! other. Chains that accept no writes or have little space are avoided where possible (protocol P2).
+//! Files start at consecutive positions of the chain table, so that small files spread evenly. A
+//! random seed orders the stripe of each file, so that files which are written at the same time do
+//! not load the same chains one after the other. Chains that accept no writes or have little space
+//! are avoided where possible (protocol P2).
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +27,8 @@ use super::free_space;
 
 /// How many other positions are considered when the next one is flawed.
 const CANDIDATES: usize = 16;
-/// How many chains of a file are judged. Wider files are rare, and include good and bad chains anyway.
+/// How many chains of a file are judged. Wider files are rare, and include good and bad chains
+/// anyway.
 const JUDGED_CHAINS: usize = 16;
 
 /// The table of new files whose directory has no layout.
@@ -45,7 +47,8 @@ pub struct ChainPicker {
 }
 
 impl ChainPicker {
-    /// New files get chunks of this size and a stripe of this many chains, or of all chains if there are fewer.
+    /// New files get chunks of this size and a stripe of this many chains, or of all chains if
+    /// there are fewer.
     pub fn new(chunk_size: u32, stripe_size: u32, first_base: u32) -> Self {
         Self {
             chunk_size,
@@ -73,8 +76,8 @@ impl ChainPicker {
         count
     }
 
-    /// A layout for a new file on the newest version of its table. Values of `inherited` take precedence over the
-    /// configured ones. `None` when the table is missing, empty or coded.
+    /// A layout for a new file on the newest version of its table. Values of `inherited` take
+    /// precedence over the configured ones. `None` when the table is missing, empty or coded.
     pub fn pick(
         &self,
         routing: &RoutingInfo,
@@ -106,8 +109,8 @@ impl ChainPicker {
         })
     }
 
-    /// The layout of a coded layer with this length, on neighbouring groups that are complete (protocol EC7). Those with little space
-    /// are avoided. `None` if there is no such group.
+    /// The layout of a coded layer with this length, on neighbouring groups that are complete
+    /// (protocol EC7). Those with little space are avoided. `None` if there is no such group.
     pub fn pick_coded(
         &self,
         routing: &RoutingInfo,
@@ -160,8 +163,8 @@ impl ChainPicker {
         })
     }
 
-    /// The layout that a directory passes on to new files: the values of `wish`, else those of `before`, else the
-    /// configured ones. `None` when there is no such table, or it is coded.
+    /// The layout that a directory passes on to new files: the values of `wish`, else those of
+    /// `before`, else the configured ones. `None` when there is no such table, or it is coded.
     pub fn of_directory(
         &self,
         routing: &RoutingInfo,
@@ -197,8 +200,8 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// Returns `next`, or another position with fewer flaws. The candidates are drawn at random, because the neighbours
-    /// of a bad position are often bad as well.
+    /// Returns `next`, or another position with fewer flaws. The candidates are drawn at random,
+    /// because the neighbours of a bad position are often bad as well.
     fn best_base(&self, next: u32, count: u32, seed: u64) -> u32 {
         let mut best = (self.flaws(next), next);
         if best.0 > 0 {
@@ -212,8 +215,8 @@ impl Judge<'_> {
         best.1
     }
 
-    /// Rates the chains of a file that starts at `base`; 0 is the best. The first chain counts most, because most files
-    /// are small.
+    /// Rates the chains of a file that starts at `base`; 0 is the best. The first chain counts
+    /// most, because most files are small.
     fn flaws(&self, base: u32) -> usize {
         let judged = self.shifts.iter().take(JUDGED_CHAINS);
         let mut flaws = judged.map(|shift| self.flaw_of(base as usize + *shift as usize));
@@ -259,7 +262,8 @@ fn short_of_space(routing: &RoutingInfo, space: &SpaceReply) -> ShortOfSpace {
     short_of_space
 }
 
-/// Whether a layout from a client can be used: its numbers are valid and its table exists and has replicas.
+/// Whether a layout from a client can be used: its numbers are valid and its table exists and has
+/// replicas.
 pub fn is_usable(routing: &RoutingInfo, layout: &Layout) -> bool {
     let table = routing.tables.get(&(layout.table, layout.table_version));
     layout.is_valid()
@@ -285,7 +289,8 @@ mod tests {
 
     use super::*;
 
-    /// A chain table. `chains` has the number of chains of each version. Chain `i` has target `i` on node `i`.
+    /// A chain table. `chains` has the number of chains of each version. Chain `i` has target `i`
+    /// on node `i`.
     fn routing(chains: &[u32]) -> RoutingInfo {
         let mut tables = BTreeMap::new();
         for version in 1..=chains.len() {

@@ -10,11 +10,11 @@ use types::{
     rpc::mgmtd::{DiskSpace, SpaceReply},
 };
 
-/// A disk is nearly full if it has less free space than one percent and this. It is what the buffers of four clients
-/// hold.
+/// A disk is nearly full if it has less free space than one percent and this. It is what the
+/// buffers of four clients hold.
 const SPACE_MIN: u64 = 1 << 30;
-/// A disk could be full within seconds if it has less free space than this, or than a sixteenth of its capacity. Clients learn the free
-/// space every few seconds.
+/// A disk could be full within seconds if it has less free space than this, or than a sixteenth of
+/// its capacity. Clients learn the free space every few seconds.
 const ROOM_MIN: u64 = 8 << 30;
 
 /// The space of a chain: that of its fullest disk.
@@ -40,7 +40,8 @@ pub(crate) fn of_chains(
     let free: BTreeMap<(NodeId, DiskIndex), ChainSpace> = disks
         .map(|disk| {
             let free_bytes = of_disk(disk);
-            // A small disk has at least a quarter of its space in use before it counts as nearly full.
+            // A small disk has at least a quarter of its space in use before it counts as nearly
+            // full.
             let least = (disk.capacity_bytes / 100 + SPACE_MIN).min(disk.capacity_bytes / 4 * 3);
             let is_nearly_full = free_bytes < least;
             let space = ChainSpace {
@@ -70,7 +71,8 @@ pub(crate) fn of_chains(
     chains.collect()
 }
 
-/// The bytes that files can take which are striped over `stripe` of these chains. Each disk divides its free space equally among them.
+/// The bytes that files can take which are striped over `stripe` of these chains. Each disk divides
+/// its free space equally among them.
 pub(crate) fn available(
     routing: &RoutingInfo,
     space: &SpaceReply,

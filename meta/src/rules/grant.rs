@@ -1,8 +1,10 @@
-//! What a client with a grant may do with an inode (protocol AU8, AU12, AU21). All functions are pure.
+//! What a client with a grant may do with an inode (protocol AU8, AU12, AU21). All functions are
+//! pure.
 //!
-//! An attacker who has the key of a client can name any user of its grant. So the client as a whole may do what some of these users may
-//! do. This decides about its capabilities, and about the requests that it sends for itself (`Identity::of_client`). Requests on behalf of a
-//! user are also checked for this user, by their operations.
+//! An attacker who has the key of a client can name any user of its grant. So the client as a whole
+//! may do what some of these users may do. This decides about its capabilities, and about the
+//! requests that it sends for itself (`Identity::of_client`). Requests on behalf of a user are also
+//! checked for this user, by their operations.
 
 use types::{
     capability::Rights,
@@ -39,7 +41,8 @@ pub enum Use {
 pub struct Uses {
     /// Every inode that it names.
     pub inodes: Vec<(InodeId, Use)>,
-    /// Whether the client may send it for itself. It then runs as the superuser, so `inodes` must cover all permissions that it needs.
+    /// Whether the client may send it for itself. It then runs as the superuser, so `inodes` must
+    /// cover all permissions that it needs.
     pub is_for_client: bool,
 }
 
@@ -84,8 +87,9 @@ pub fn rights(grant: &Grant, inode: &Inode) -> Rights {
     }
 }
 
-/// Whether a file may be a program with privileges that a write of this client has to end: setuid, setgid, or file capabilities. They usually
-/// end when the writer reports its write, which an attacker would not do. So they must end before the client gets the right to write.
+/// Whether a file may be a program with privileges that a write of this client has to end: setuid,
+/// setgid, or file capabilities. They usually end when the writer reports its write, which an
+/// attacker would not do. So they must end before the client gets the right to write.
 pub fn may_be_privileged(grant: &Grant, inode: &Inode) -> bool {
     !grant.has_user(0) && (has_set_id(inode) || inode.has_extras())
 }

@@ -1,7 +1,8 @@
 //! The rules of a file's length (protocol L2 to L5), as pure functions.
 //!
-//! A length is exact when no write session exists, else it is a lower bound. A report can only raise the length, and
-//! only at the truncate version that the writer saw. Only a truncate lowers it.
+//! A length is exact when no write session exists, else it is a lower bound. A report can only
+//! raise the length, and only at the truncate version that the writer saw. Only a truncate lowers
+//! it.
 
 use types::{layout::FILE_LENGTH_MAX, rpc::meta::LengthReport, version::TruncateVersion};
 
@@ -38,8 +39,9 @@ pub enum Plan {
     Cut,
 }
 
-/// Decides how to change the length from `length` to `wanted`. When the length is only a lower bound, there may be
-/// bytes beyond it. They must not become visible, so the chunks are cut even when the file grows.
+/// Decides how to change the length from `length` to `wanted`. When the length is only a lower
+/// bound, there may be bytes beyond it. They must not become visible, so the chunks are cut even
+/// when the file grows.
 pub fn plan(length: u64, exact: bool, wanted: u64) -> Plan {
     if !exact || wanted < length {
         Plan::Cut

@@ -28,7 +28,8 @@ impl Measured {
     }
 }
 
-/// The chunks that neighbouring layers show together, each with the position of its layer and its length.
+/// The chunks that neighbouring layers show together, each with the position of its layer and its
+/// length.
 pub fn sources(layers: &[Measured]) -> BTreeMap<u32, (usize, u32)> {
     let mut shown = BTreeMap::new();
     for (position, it) in layers.iter().enumerate() {
@@ -57,8 +58,9 @@ pub fn is_hidden_by_first(layers: &[Measured]) -> bool {
     layers.len() > 1 && sources(layers).values().all(|(position, _)| *position == 0)
 }
 
-/// The neighbouring layers that are to become one. With more than `most` layers, these are the smallest ones. Otherwise a rewrite has to
-/// free a tenth more than it writes, so a small change never rewrites a large file.
+/// The neighbouring layers that are to become one. With more than `most` layers, these are the
+/// smallest ones. Otherwise a rewrite has to free a tenth more than it writes, so a small change
+/// never rewrites a large file.
 ///
 /// The new layer has replicas, and takes `percent` of space for 100 bytes.
 pub fn choose(layers: &[Measured], most: usize, percent: u64) -> Option<Range<usize>> {
@@ -118,8 +120,9 @@ impl Sharer {
     }
 }
 
-/// The lowest layers that are to become one coded layer on this table (protocol EC4, EC11). Together they have no holes and at least
-/// `bytes_min`. The lowest one alone is converted if it is on another table and will be freed. Otherwise `choose` applies.
+/// The lowest layers that are to become one coded layer on this table (protocol EC4, EC11).
+/// Together they have no holes and at least `bytes_min`. The lowest one alone is converted if it is
+/// on another table and will be freed. Otherwise `choose` applies.
 pub fn choose_coded(
     layers: &[Measured],
     sharers: &[Sharer],
@@ -161,7 +164,8 @@ pub fn choose_moved(layers: &[Measured], table: ChainTableId) -> Option<Range<us
     )
 }
 
-/// The stack in which `new` stands for the layers `old`. `None` unless it still has them, with limits that are equal or were cut since.
+/// The stack in which `new` stands for the layers `old`. `None` unless it still has them, with
+/// limits that are equal or were cut since.
 pub fn swapped(stack: &Stack, old: &[Layer], new: Layer) -> Option<Stack> {
     let start = stack
         .frozen

@@ -1,11 +1,12 @@
-//! The POSIX permission rules as Linux applies them (protocol N4): pure functions of an identity and inodes.
+//! The POSIX permission rules as Linux applies them (protocol N4): pure functions of an identity
+//! and inodes.
 //!
-//! A caller belongs to the first class that fits: owner, user named in the ACL, group (primary, supplementary, or named
-//! in the ACL), others. uid 0 may do everything.
+//! A caller belongs to the first class that fits: owner, user named in the ACL, group (primary,
+//! supplementary, or named in the ACL), others. uid 0 may do everything.
 //!
-//! The caller's supplementary groups may be known to the client's kernel only (`Groups::CheckedByKernel`). A permission
-//! that some group membership would give is granted then, because the kernel has checked it. What no membership could
-//! give is refused here, too.
+//! The caller's supplementary groups may be known to the client's kernel only
+//! (`Groups::CheckedByKernel`). A permission that some group membership would give is granted then,
+//! because the kernel has checked it. What no membership could give is refused here, too.
 
 use types::{
     acl::Acls,
@@ -62,8 +63,9 @@ pub fn check(who: &Identity, inode: &Inode, access: Access) -> Result<(), MetaEr
     Err(MetaError::AccessDenied { inode: inode.id })
 }
 
-/// Refuses changes of a file that belongs to a data set, also by the superuser: it stands for an object in a bucket (protocol DS1). Its
-/// directories can get other attributes and own files of users. Also refuses all changes in a snapshot (protocol SN8).
+/// Refuses changes of a file that belongs to a data set, also by the superuser: it stands for an
+/// object in a bucket (protocol DS1). Its directories can get other attributes and own files of
+/// users. Also refuses all changes in a snapshot (protocol SN8).
 ///
 /// # Errors
 /// OfDataSet.
@@ -77,7 +79,8 @@ pub fn check_mutable(inode: &Inode) -> Result<(), MetaError> {
     Err(MetaError::OfDataSet)
 }
 
-/// Like `check_mutable`, for a change of the content or the name, for which a file that can be replaced is copied first (protocol DS24).
+/// Like `check_mutable`, for a change of the content or the name, for which a file that can be
+/// replaced is copied first (protocol DS24).
 ///
 /// # Errors
 /// OfDataSet, NeedsCopy.
@@ -107,7 +110,8 @@ const PROTECTED: MetaError = MetaError::NotPermitted {
     reason: "a file or directory is immutable or append-only; `lsattr` shows this, and root can change it with `chattr`",
 };
 
-/// Refuses a change of the attributes or the names of an inode that is immutable or append-only, also by the superuser (protocol N10).
+/// Refuses a change of the attributes or the names of an inode that is immutable or append-only,
+/// also by the superuser (protocol N10).
 ///
 /// # Errors
 /// NotPermitted.
@@ -122,7 +126,8 @@ pub fn check_unprotected(inode: &Inode) -> Result<(), MetaError> {
 /// Checks whether `who` may remove the name of `victim` from `directory`.
 ///
 /// # Errors
-/// AccessDenied; NotPermitted because of the sticky bit or of flags, or because `victim` is a directory of a data set; OfDataSet.
+/// AccessDenied; NotPermitted because of the sticky bit or of flags, or because `victim` is a
+/// directory of a data set; OfDataSet.
 pub fn check_remove(who: &Identity, directory: &Inode, victim: &Inode) -> Result<(), MetaError> {
     if victim.kind() == FileKind::Directory && victim.data_set.is_some() && !victim.is_replaceable()
     {
@@ -180,9 +185,9 @@ pub struct Ownership {
     pub rare: Rare<RareInode>,
 }
 
-/// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask. A default ACL of the
-/// directory replaces the umask. In a setgid directory new inodes get the directory's group, and subdirectories also
-/// its setgid bit.
+/// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask.
+/// A default ACL of the directory replaces the umask. In a setgid directory new inodes get the
+/// directory's group, and subdirectories also its setgid bit.
 pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: u32) -> Ownership {
     let mut acls = Acls::default();
     let mut mode = mode & MODE_MASK;
@@ -217,8 +222,8 @@ pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: 
     }
 }
 
-/// The mode of an inode after its content or owner has changed. A file loses its setuid bit, and its setgid bit if the
-/// group may execute it.
+/// The mode of an inode after its content or owner has changed. A file loses its setuid bit, and
+/// its setgid bit if the group may execute it.
 pub fn without_set_id(inode: &Inode) -> u32 {
     if inode.kind() != FileKind::File {
         return inode.mode;
@@ -255,8 +260,8 @@ pub fn chmod(who: &Identity, inode: &Inode, gid: u32, mode: u32) -> Result<u32, 
 /// Checks whether `who` may set this owner and group.
 ///
 /// # Errors
-/// NotPermitted. Only the superuser can change the owner. The owner can change the group, but only to a group that the
-/// owner is a member of.
+/// NotPermitted. Only the superuser can change the owner. The owner can change the group, but only
+/// to a group that the owner is a member of.
 pub fn check_chown(
     who: &Identity,
     inode: &Inode,
@@ -293,10 +298,12 @@ pub fn check_owner(who: &Identity, inode: &Inode) -> Result<(), MetaError> {
     })
 }
 
-/// Checks whether `who` may read or write the extended attribute `name` of `inode`, following xattr(7).
+/// Checks whether `who` may read or write the extended attribute `name` of `inode`, following
+/// xattr(7).
 ///
 /// # Errors
-/// AccessDenied and NotPermitted; NoAttribute where `who` may not see the attribute; NotSupported for other namespaces.
+/// AccessDenied and NotPermitted; NoAttribute where `who` may not see the attribute; NotSupported
+/// for other namespaces.
 pub fn check_xattr(
     who: &Identity,
     inode: &Inode,
@@ -350,7 +357,8 @@ pub fn check_xattr(
     }
 }
 
-/// The attribute with the note of `ProvideTree`. `check_xattr` refuses its namespace, so no request can read or change it as an attribute.
+/// The attribute with the note of `ProvideTree`. `check_xattr` refuses its namespace, so no request
+/// can read or change it as an attribute.
 pub const TREE_NOTE: &[u8] = b"penstock.note";
 
 /// Whether a list of extended attributes shows this name to `who`.

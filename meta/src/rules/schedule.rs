@@ -39,7 +39,8 @@ pub fn periods(schedule: Schedule, now_ns: u64) -> Vec<Period> {
 }
 
 impl Period {
-    /// The snapshot that is one too many. Age is told by the numbers, so a wrong clock cannot make a new one look old.
+    /// The snapshot that is one too many. Age is told by the numbers, so a wrong clock cannot make
+    /// a new one look old.
     pub fn oldest_extra<'a>(&self, all: &'a [SnapshotInfo]) -> Option<&'a SnapshotInfo> {
         let own = all
             .iter()

@@ -1,4 +1,5 @@
-//! Decides whether an operation may add to a quota or cache that is nearly full, and makes space in it (protocol QU2, QU5, TR6).
+//! Decides whether an operation may add to a quota or cache that is nearly full, and makes space in
+//! it (protocol QU2, QU5, TR6).
 
 use std::collections::BTreeSet;
 
@@ -24,10 +25,12 @@ use crate::{
     store::limit,
 };
 
-/// A cache that is full frees this part of its limit more than is needed, so that not every store has to wait for a removal.
+/// A cache that is full frees this part of its limit more than is needed, so that not every store
+/// has to wait for a removal.
 const SLACK_SHARE: u64 = 100;
-/// If the operations under way add more than this part of the limit, the next one waits for them instead of removing files. Otherwise a
-/// burst could empty a small cache, including the files that are in use.
+/// If the operations under way add more than this part of the limit, the next one waits for them
+/// instead of removing files. Otherwise a burst could empty a small cache, including the files that
+/// are in use.
 const UNDER_WAY_SHARE: u64 = 32;
 /// The clients of this many files are asked at once to give back what they hold in a quota.
 const ASKED_MAX: usize = 256;
@@ -51,7 +54,8 @@ impl Namespace {
         // The last file whose clients were asked. `None` after all of them.
         let mut asked = Some(InodeId(0));
         loop {
-            // Before the counters, so that an operation that ends in between is counted twice rather than not at all.
+            // Before the counters, so that an operation that ends in between is counted twice
+            // rather than not at all.
             let under_way = *admitted.borrow_and_update();
             let read = transact(&self.env, &self.kv, deadline, |txn| {
                 Box::pin(async move {
@@ -70,7 +74,8 @@ impl Namespace {
                 let kept = (most - most / SLACK_SHARE).saturating_sub(coming);
                 let evicted = self.evict(id, kept, &mut from_ns, &mut search, deadline);
                 let evicted = evicted.await?;
-                // Files may also have gone through an attempt whose result was unknown, or through other requests.
+                // Files may also have gone through an attempt whose result was unknown, or through
+                // other requests.
                 let has_changed = evicted.has_progress || evicted.found_bytes < used.bytes;
                 if has_changed && self.env.now() < deadline {
                     continue;
@@ -94,8 +99,9 @@ impl Namespace {
         }
     }
 
-    /// Asks the clients of some files of a quota, from the one after `after` on, to give back their spare bytes, and to end the sessions
-    /// of removed files that they have closed. Returns the last of these files, if there was one.
+    /// Asks the clients of some files of a quota, from the one after `after` on, to give back their
+    /// spare bytes, and to end the sessions of removed files that they have closed. Returns the
+    /// last of these files, if there was one.
     async fn take_back_unused(
         &self,
         top: InodeId,
@@ -125,7 +131,8 @@ impl Namespace {
         Ok(last)
     }
 
-    /// Removes files from a cache in one transaction (`eviction::evict`). `from_ns` is the value of the locked `Limiter::position`.
+    /// Removes files from a cache in one transaction (`eviction::evict`). `from_ns` is the value of
+    /// the locked `Limiter::position`.
     pub(crate) async fn evict(
         &self,
         id: LimitId,

@@ -1,6 +1,7 @@
 //! Runs an operation until it has all that it needs, and commits it.
 //!
-//! The loop knows the operation only as `dyn Attempt`. Otherwise it would be compiled for each of more than fifty operations.
+//! The loop knows the operation only as `dyn Attempt`. Otherwise it would be compiled for each of
+//! more than fifty operations.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -62,8 +63,8 @@ impl Namespace {
         })
     }
 
-    /// The error that the client may get for a request that has failed here. Before, this makes sure that no other attempt of the
-    /// request takes effect any more (protocol N2).
+    /// The error that the client may get for a request that has failed here. Before, this makes
+    /// sure that no other attempt of the request takes effect any more (protocol N2).
     pub async fn make_final<M: Operation>(
         &self,
         caller: &Caller,
@@ -121,7 +122,8 @@ impl Namespace {
         })
     }
 
-    /// An id for a new inode. A client with leases has a group of its own (protocol UN2), which is marked before its first id is used.
+    /// An id for a new inode. A client with leases has a group of its own (protocol UN2), which is
+    /// marked before its first id is used.
     async fn fresh_inode(
         &self,
         asking: &mut Option<Asking>,
@@ -214,7 +216,8 @@ impl Namespace {
         let hides_names = ctx.hides_names.load(Ordering::Relaxed);
         let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();
         if let Err(MetaError::ProgramWritten { inode }) = &result {
-            // Its client may have closed it, and is about to end the session. The caller asks again.
+            // Its client may have closed it, and is about to end the session. The caller asks
+            // again.
             Box::pin(self.recall(author, *inode)).await?;
             // Until then, it cannot end sessions of the previous server.
             self.leases

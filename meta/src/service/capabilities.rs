@@ -1,7 +1,7 @@
 //! Gives capabilities for chunks to clients that have a grant (protocol AU12).
 //!
-//! They follow each response that shows files, so that opening a file needs no further request. A client asks for one when it has none, or
-//! when its capability has ended.
+//! They follow each response that shows files, so that opening a file needs no further request. A
+//! client asks for one when it has none, or when its capability has ended.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ use crate::{
     store,
 };
 
-/// Adds to a reply the capabilities of a client for those of these inodes that it may read or write.
+/// Adds to a reply the capabilities of a client for those of these inodes that it may read or
+/// write.
 pub(super) fn attach(
     reply: &mut ReplyFields,
     client: &Limited,
@@ -45,7 +46,8 @@ pub(super) fn attach(
     reply.capabilities = issued.collect();
 }
 
-/// The rights to a layer of a file that follow from those to the file (protocol LY10). `is_known` says that the server knows of the writer.
+/// The rights to a layer of a file that follow from those to the file (protocol LY10). `is_known`
+/// says that the server knows of the writer.
 fn to_layer(rights: Rights, file: &Inode, layer: InodeId, is_known: bool) -> Rights {
     if file.stack().top == Some(layer) {
         Rights {
@@ -70,7 +72,8 @@ fn plain_rights(client: &Limited, inode: &Inode) -> Rights {
     }
 }
 
-/// Ends the privileges of a program that the client is about to write. Returns its rights afterwards.
+/// Ends the privileges of a program that the client is about to write. Returns its rights
+/// afterwards.
 async fn before_write(
     txn: &mut dyn Transaction,
     client: &Limited,

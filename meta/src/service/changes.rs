@@ -1,5 +1,5 @@
-//! Changes of inodes that run together in one transaction: those of one inode that arrive at the same time (`merge`), and the ends of sessions
-//! that a client sends together.
+//! Changes of inodes that run together in one transaction: those of one inode that arrive at the
+//! same time (`merge`), and the ends of sessions that a client sends together.
 
 use std::{
     collections::BTreeSet,
@@ -85,8 +85,8 @@ impl Namespace {
         alone.await
     }
 
-    /// Makes the change of a request and those of others in one transaction. `None` means that none of them was made, and that each is to
-    /// be retried by itself.
+    /// Makes the change of a request and those of others in one transaction. `None` means that none
+    /// of them was made, and that each is to be retried by itself.
     async fn change_for<M: Merged>(
         &self,
         caller: &Caller,
@@ -134,7 +134,8 @@ impl Namespace {
             is_batch: true,
             ..Author::new(client, deadline)
         };
-        // On a shared store, only the transaction can find out whether another client has a write lease.
+        // On a shared store, only the transaction can find out whether another client has a write
+        // lease.
         let author = (is_author || self.leases.peers().is_some()).then_some(author);
         let kv = self.kv.on_behalf_of(author, &open);
         let changed: Result<Vec<Inode>, MetaError> = {
@@ -170,8 +171,8 @@ impl Namespace {
         Some(inodes)
     }
 
-    /// Ends write sessions of several files in one transaction. `None` if nothing was changed, because one of them needs a request of its
-    /// own.
+    /// Ends write sessions of several files in one transaction. `None` if nothing was changed,
+    /// because one of them needs a request of its own.
     pub async fn close_all(
         &self,
         caller: &Caller,

@@ -1,7 +1,8 @@
 //! Divides background work among the metadata servers that share a store (protocol N7 and MS10).
 //!
-//! Each server computes its share from the cluster's map (`RoutingInfo::metadata_servers_for`), without the servers that are retired. While
-//! servers have different maps, a duty may be done twice or not at all. Both do no harm: all of this work can be repeated, and can wait.
+//! Each server computes its share from the cluster's map (`RoutingInfo::metadata_servers_for`),
+//! without the servers that are retired. While servers have different maps, a duty may be done
+//! twice or not at all. Both do no harm: all of this work can be repeated, and can wait.
 
 use types::{id::NodeId, routing::RoutingInfo};
 
@@ -25,7 +26,8 @@ pub const MERGES: u8 = SHARDS + 6;
 /// Converts files to the tables of their filesets.
 pub const CONVERSIONS: u8 = SHARDS + 7;
 
-/// What `live` returns for the server that has a duty. `None` if that is the server `own`, or if there is none.
+/// What `live` returns for the server that has a duty. `None` if that is the server `own`, or if
+/// there is none.
 pub fn other_owner<T>(
     duty: u64,
     map: &RoutingInfo,

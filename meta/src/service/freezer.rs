@@ -1,7 +1,8 @@
 //! Freezes the top layers of files that may have writers (protocol LY5).
 //!
-//! First the layers are sealed on all their chains. Then one transaction freezes those that are still the tops of their files. Nothing is
-//! stored in between: a writer that finds a sealed top has the work repeated (LY6).
+//! First the layers are sealed on all their chains. Then one transaction freezes those that are
+//! still the tops of their files. Nothing is stored in between: a writer that finds a sealed top
+//! has the work repeated (LY6).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,12 +79,14 @@ impl Pending {
         }
     }
 
-    /// Whether the data that is left has to be counted, because the holes may be on either side of the new end.
+    /// Whether the data that is left has to be counted, because the holes may be on either side of
+    /// the new end.
     pub(super) fn needs_count(self, inode: &Inode) -> bool {
         self.length > 0 && inode.used() < inode.length()
     }
 
-    /// Stores the length of the intent and clears the intent. `held` is the result of that count. The caller stores the inode.
+    /// Stores the length of the intent and clears the intent. `held` is the result of that count.
+    /// The caller stores the inode.
     pub(super) fn complete(
         self,
         txn: &mut dyn Transaction,
@@ -127,8 +130,9 @@ struct Sealed {
 }
 
 impl Freezer {
-    /// Leaves these files without a top layer, and completes their truncates. One that has changed meanwhile may stay as it is, so the
-    /// caller has to look again. The write leases of other clients than `author` end first.
+    /// Leaves these files without a top layer, and completes their truncates. One that has changed
+    /// meanwhile may stay as it is, so the caller has to look again. The write leases of other
+    /// clients than `author` end first.
     ///
     /// # Errors
     /// When the store or storage fails.
@@ -181,7 +185,8 @@ impl Freezer {
         self.kv.on_behalf_of(author, &Arc::default())
     }
 
-    /// Those of these inodes that exist, after the write leases of other clients than `author` have ended.
+    /// Those of these inodes that exist, after the write leases of other clients than `author` have
+    /// ended.
     ///
     /// # Errors
     /// When the store fails, or a client keeps its lease until the deadline of the author.

@@ -1,15 +1,17 @@
 //! Allocates inode ids: 64 bits, never reused (protocol K2, ADR 0014).
 //!
-//! An id is block * 2^20 + index. A server gets the number of a block from the manager, which never gives out a number
-//! twice, whatever happens to the store of the namespace. The server hands out the indexes in order. The rest of a
-//! block is never used after a restart. Block 0 is never taken, because the root is in it. The ids of the files of data
-//! sets also have the bit `InodeId::CACHED`.
+//! An id is block * 2^20 + index. A server gets the number of a block from the manager, which never
+//! gives out a number twice, whatever happens to the store of the namespace. The server hands out
+//! the indexes in order. The rest of a block is never used after a restart. Block 0 is never taken,
+//! because the root is in it. The ids of the files of data sets also have the bit
+//! `InodeId::CACHED`.
 //!
-//! Each client with leases takes its ids from a group of its own (protocol UN2), so that hosts share no leases on their new files.
+//! Each client with leases takes its ids from a group of its own (protocol UN2), so that hosts
+//! share no leases on their new files.
 //!
-//! Periodically the server records in the store how many ids of each block it has handed out. So a store knows which
-//! ids it has seen: if such an id has no inode, the inode was removed. About other ids the store knows nothing, for
-//! example after it was restored from an old copy.
+//! Periodically the server records in the store how many ids of each block it has handed out. So a
+//! store knows which ids it has seen: if such an id has no inode, the inode was removed. About
+//! other ids the store knows nothing, for example after it was restored from an old copy.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -27,8 +29,9 @@ use types::{
 
 use crate::{error::MetaError, remote::cluster::Cluster, store::server::id_block};
 
-/// The bits of the index in an id. A server that creates 10,000 files per second needs a new block every 100 s. With
-/// larger blocks, the ids of small clusters would soon be too large for old 32-bit programs.
+/// The bits of the index in an id. A server that creates 10,000 files per second needs a new block
+/// every 100 s. With larger blocks, the ids of small clusters would soon be too large for old
+/// 32-bit programs.
 const INDEX_BITS: u32 = 20;
 
 /// The number of ids in a block.
@@ -53,7 +56,8 @@ pub struct InodeIds {
     cluster: Arc<dyn Cluster>,
     /// `None` if a new block is needed.
     block: Mutex<Option<Block>>,
-    /// The ids that are left of the group of each client. Clients without leases share one. The groups end when the block is recorded.
+    /// The ids that are left of the group of each client. Clients without leases share one. The
+    /// groups end when the block is recorded.
     groups: Mutex<BTreeMap<Option<ClientId>, Range<u64>>>,
     /// Blocks that were used up, until that is recorded.
     used_up: Mutex<Vec<Block>>,
@@ -130,8 +134,8 @@ impl InodeIds {
                 let why = "all inode ids were handed out";
                 return Err(Status::new(StatusCode::NoSpace, why).into());
             }
-            // A manager that has lost its state counts from the beginning again. A block whose commit was in doubt is
-            // skipped as well.
+            // A manager that has lost its state counts from the beginning again. A block whose
+            // commit was in doubt is skipped as well.
             let is_new: Result<bool, MetaError> = transact(&self.env, &*self.kv, deadline, |txn| {
                 Box::pin(id_block::begin(txn, number))
             })
@@ -142,9 +146,9 @@ impl InodeIds {
         }
     }
 
-    /// Records what was handed out before the previous call. Requests with those ids have ended since, so a copy of the
-    /// store that has the new count also has their inodes. A store that lacks the previous count is an older copy, and
-    /// these ids are not recorded in it.
+    /// Records what was handed out before the previous call. Requests with those ids have ended
+    /// since, so a copy of the store that has the new count also has their inodes. A store that
+    /// lacks the previous count is an older copy, and these ids are not recorded in it.
     ///
     /// # Errors
     /// When the store fails. The next call continues.

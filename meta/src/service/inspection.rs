@@ -1,5 +1,5 @@
-//! What operators read of the namespace without disturbing programs. These requests commit nothing, so they recall no lease, and do not
-//! see what a writer has not reported yet.
+//! What operators read of the namespace without disturbing programs. These requests commit nothing,
+//! so they recall no lease, and do not see what a writer has not reported yet.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,7 +20,8 @@ use crate::{backup::snapshots::check_caller, error::MetaError, store};
 
 /// The names that are read at once.
 const PAGE: usize = 256;
-/// One request sums up for this long, which is far less than a transaction may take, or until it has found this many directories.
+/// One request sums up for this long, which is far less than a transaction may take, or until it
+/// has found this many directories.
 const BUDGET: (Duration, usize) = (Duration::from_millis(100), 1024);
 
 pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {

@@ -73,7 +73,8 @@ impl Cacheable<'_> {
 
 /// What a reply says about the leases that the client has got.
 fn reply_fields(granted: Granted, has_write_lease: bool) -> ReplyFields {
-    /// A response with more exceptions is not cacheable, so that they cannot make a reply too large.
+    /// A response with more exceptions is not cacheable, so that they cannot make a reply too
+    /// large.
     const EXCEPT_BYTES_MAX: usize = 4096;
     let except: Vec<Fact> = granted.except.into_iter().map(Fact::for_client).collect();
     let fits = except.is_empty() || encode_body(&except).len() <= EXCEPT_BYTES_MAX;
@@ -92,8 +93,8 @@ fn reply_fields(granted: Granted, has_write_lease: bool) -> ReplyFields {
     }
 }
 
-/// The write lease of a file that an operation may create. The client gets it before others can find the file. It ends when this is
-/// dropped, unless the operation has created the file.
+/// The write lease of a file that an operation may create. The client gets it before others can
+/// find the file. It ends when this is dropped, unless the operation has created the file.
 pub(super) struct NewWriteLease<'a> {
     leases: &'a LeaseServer,
     asking: Option<Asking>,
@@ -140,7 +141,8 @@ impl Drop for NewWriteLease<'_> {
 }
 
 impl Namespace {
-    /// Answers a request, and tells the client whether it may keep what the response says (protocol LE3).
+    /// Answers a request, and tells the client whether it may keep what the response says
+    /// (protocol LE3).
     pub(super) async fn answer(
         &self,
         incoming: &Incoming,
@@ -205,7 +207,8 @@ impl Namespace {
         Ok(call.encode_reply(&fields))
     }
 
-    /// Gives a client the write lease of a file that it has opened, if no other client may know the file or has it open for writing.
+    /// Gives a client the write lease of a file that it has opened, if no other client may know the
+    /// file or has it open for writing.
     async fn grant_write_lease(
         &self,
         caller: &Caller,
@@ -218,7 +221,8 @@ impl Namespace {
         if may_be_new && self.leases.has_write_lease(client, opened) {
             return true;
         }
-        // A client that opens a file for itself does not note the lease, and so it would not give it back when it is idle.
+        // A client that opens a file for itself does not note the lease, and so it would not give
+        // it back when it is idle.
         if caller.identity == Identity::of_client()
             || is_shared && !is_alone
             || !self.leases.grant_write_lease(asking, opened, false)
@@ -236,7 +240,8 @@ impl Namespace {
         writer == Ok(Some(client))
     }
 
-    /// Gives a client the write lease of a file of which it has old data, unless other clients write the file (protocol DU3).
+    /// Gives a client the write lease of a file of which it has old data, unless other clients
+    /// write the file (protocol DU3).
     ///
     /// # Errors
     /// `Stale` when the file was removed; the error of the store.
@@ -255,7 +260,8 @@ impl Namespace {
                 "only the metadata server with which a client has its term gives it write leases";
             return Err(Status::new(StatusCode::Recalling, message).into());
         }
-        // The first run checks the rights. The second one finds what others have done before the lease kept them out.
+        // The first run checks the rights. The second one finds what others have done before the
+        // lease kept them out.
         Ok(self.run::<Reclaim>(caller, deadline, request).await?
             && self
                 .leases
@@ -275,7 +281,8 @@ impl Namespace {
     /// Renews the leases of a client, and returns what changes.
     ///
     /// # Errors
-    /// `NotReady` when this server may not grant terms; `Conflict` for a late copy of a request; the error of the store.
+    /// `NotReady` when this server may not grant terms; `Conflict` for a late copy of a request;
+    /// the error of the store.
     pub async fn follow(
         &self,
         caller: &Caller,
@@ -287,7 +294,8 @@ impl Namespace {
         leases.follow(&self.kv, client, request, deadline).await
     }
 
-    /// Takes over from the previous server of a store that has one at a time: its clients may still have leases.
+    /// Takes over from the previous server of a store that has one at a time: its clients may still
+    /// have leases.
     ///
     /// # Errors
     /// When the store fails.
@@ -297,7 +305,8 @@ impl Namespace {
         Ok(())
     }
 
-    /// Ends the leases of all clients and says so in the store, so that other servers need not wait for the terms of this one.
+    /// Ends the leases of all clients and says so in the store, so that other servers need not wait
+    /// for the terms of this one.
     pub(crate) async fn leave(&self) {
         let (leases, holding) = (&self.leases, self.leases.end_leases().await);
         let deadline = self.env.now() + LEAVE_LIMIT;

@@ -1,8 +1,9 @@
-//! Clients that wait until a lock is free (protocol N9). They are told when it may be, and then ask for the lock. Waiting
-//! takes no lock, so a client that no longer waits leaves nothing behind.
+//! Clients that wait until a lock is free (protocol N9). They are told when it may be, and then ask
+//! for the lock. Waiting takes no lock, so a client that no longer waits leaves nothing behind.
 //!
-//! A server knows only of the locks that are released through it. Clients send all requests for the locks of a file to
-//! the same server while it is alive. For all other cases, the store is checked again after a while.
+//! A server knows only of the locks that are released through it. Clients send all requests for the
+//! locks of a file to the same server while it is alive. For all other cases, the store is checked
+//! again after a while.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,12 +40,13 @@ use crate::{
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How often the store is checked if no lock is released here.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How long a request waits for a client that manages the locks of a file: as long as such a client may need to get a new term.
+/// How long a request waits for a client that manages the locks of a file: as long as such a client
+/// may need to get a new term.
 const MANAGER_WAIT: Duration = TERM;
 /// How often that client is asked.
 const TELL_EVERY: Duration = Duration::from_millis(500);
-/// After a client was told that a lock is free, the others are told this much later. By then it has usually taken the
-/// lock, and the others continue to wait.
+/// After a client was told that a lock is free, the others are told this much later. By then it has
+/// usually taken the lock, and the others continue to wait.
 const HEAD_START: Duration = Duration::from_millis(2);
 
 /// The requests that wait at this server until a lock may be free, by file.
@@ -133,7 +135,8 @@ impl Namespace {
         Ok(())
     }
 
-    /// Asks the client that manages the locks of a file to store them here. Returns false if it does not do this in time.
+    /// Asks the client that manages the locks of a file to store them here. Returns false if it
+    /// does not do this in time.
     ///
     /// # Errors
     /// When the store fails.
@@ -169,7 +172,8 @@ impl Namespace {
         }
     }
 
-    /// Waits until no other owner has a lock that conflicts with the requested one. Returns false if that takes too long.
+    /// Waits until no other owner has a lock that conflicts with the requested one. Returns false
+    /// if that takes too long.
     ///
     /// # Errors
     /// When the store fails.

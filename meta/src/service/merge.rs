@@ -1,12 +1,13 @@
-//! Combines concurrent changes of one inode in one transaction (protocol N3), for instance when all processes of a job
-//! report the length of one checkpoint. Separate transactions would conflict with each other.
+//! Combines concurrent changes of one inode in one transaction (protocol N3), for instance when all
+//! processes of a job report the length of one checkpoint. Separate transactions would conflict
+//! with each other.
 //!
-//! The first request runs at once. Requests that arrive while it runs are queued. When it is done, one of them runs the
-//! whole batch in one transaction. A request runs alone when a change of its batch fails, or when it has waited for too
-//! long.
+//! The first request runs at once. Requests that arrive while it runs are queued. When it is done,
+//! one of them runs the whole batch in one transaction. A request runs alone when a change of its
+//! batch fails, or when it has waited for too long.
 //!
-//! This is an optimisation only: transactions keep changes correct when several servers make them. Clients send the
-//! changes of one inode to the same server (`client::MetaClient`).
+//! This is an optimisation only: transactions keep changes correct when several servers make them.
+//! Clients send the changes of one inode to the same server (`client::MetaClient`).
 
 use std::{
     collections::BTreeMap,
@@ -40,8 +41,8 @@ use crate::{
 
 /// The most changes in one transaction. This keeps it far below the limits of the store.
 pub(crate) const BATCH_MAX: usize = 64;
-/// How long a request waits in the queue, and how long it may hold the inode's lock while it runs alone. A transaction
-/// is faster, but a request that has to ask chains can take a minute.
+/// How long a request waits in the queue, and how long it may hold the inode's lock while it runs
+/// alone. A transaction is faster, but a request that has to ask chains can take a minute.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// An operation whose changes can be merged.
@@ -146,7 +147,8 @@ pub(crate) struct InodeLock {
 /// What a request has to do next.
 #[derive(Debug)]
 pub(crate) enum Part {
-    /// Run its own change together with these. The list is empty for a request that found no other one.
+    /// Run its own change together with these. The list is empty for a request that found no other
+    /// one.
     Work(InodeLock, Vec<Waiting>),
     /// Nothing: another request has made the change.
     Done(Inode),
@@ -177,8 +179,8 @@ impl Drop for QueueEntry<'_> {
 }
 
 impl Queues {
-    /// Waits until it is clear who runs the change. `None` when the deadline passes before that: the change may still
-    /// take effect.
+    /// Waits until it is clear who runs the change. `None` when the deadline passes before that:
+    /// the change may still take effect.
     pub(crate) async fn join(
         self: &Arc<Self>,
         env: &Env,
@@ -214,15 +216,15 @@ impl Queues {
         let answer = match env.timeout(WAIT_MAX, &mut answered).await {
             Ok(answer) => answer,
             Err(_) if entry.withdraw() => return Some(Part::Alone),
-            // A batch has taken the change. Running it here as well could apply it twice, the second time on top of a
-            // later change.
+            // A batch has taken the change. Running it here as well could apply it twice, the
+            // second time on top of a later change.
             Err(_) => env.timeout_at(deadline, answered).await.ok()?,
         };
         Some(answer.unwrap_or(Part::Alone))
     }
 
-    /// Takes the next batch from the queue: the request that runs it, and the others. Releases the inode when the queue
-    /// is empty.
+    /// Takes the next batch from the queue: the request that runs it, and the others. Releases the
+    /// inode when the queue is empty.
     fn next_batch(&self, inode: InodeId) -> Option<(Waiting, Vec<Waiting>)> {
         let mut queues = self.queues.lock();
         let queue = queues.get_mut(&inode)?;
@@ -238,8 +240,8 @@ impl Queues {
 
 impl Drop for InodeLock {
     fn drop(&mut self) {
-        // If the next request is cancelled at this moment, the lock that it is sent is dropped, and this function runs
-        // again.
+        // If the next request is cancelled at this moment, the lock that it is sent is dropped, and
+        // this function runs again.
         if let Some((next, others)) = self.queues.next_batch(self.inode) {
             let lock = Self {
                 queues: self.queues.clone(),

@@ -1,5 +1,5 @@
-//! Requests between the servers of a shared store (protocol MS4, MS5, MS9 and MS10): the answers, and the requests that operations send
-//! outside of their transactions.
+//! Requests between the servers of a shared store (protocol MS4, MS5, MS9 and MS10): the answers,
+//! and the requests that operations send outside of their transactions.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -39,7 +39,8 @@ impl Namespace {
             .ok_or_else(|| Status::new(StatusCode::Unsupported, message))
     }
 
-    /// Tells the clients of this server of a change by another one. They get no leases on it until that server says `Done`.
+    /// Tells the clients of this server of a change by another one. They get no leases on it until
+    /// that server says `Done`.
     async fn take_tell(
         self: Arc<Self>,
         request: TellRequest,
@@ -132,7 +133,8 @@ impl Namespace {
         self.admit(growth, deadline).await
     }
 
-    /// Asks the client that manages the locks of a file to store them. It does not hear that if it has no term.
+    /// Asks the client that manages the locks of a file to store them. It does not hear that if it
+    /// has no term.
     pub(super) async fn ask_to_store_locks(
         &self,
         client: ClientId,
@@ -156,7 +158,8 @@ impl Namespace {
         for (holder, home) in holders.into_iter().zip(self.other_homes(&clients).await?) {
             servers.entry(home).or_default().push(holder);
         }
-        // The refusal has to arrive before the deadline of the client, also if another server does not answer.
+        // The refusal has to arrive before the deadline of the client, also if another server does
+        // not answer.
         let now = self.env.now();
         let until = now + deadline.saturating_duration_since(now) * 3 / 4;
         let asked = servers.into_iter().map(|(home, holders)| {

@@ -1,5 +1,5 @@
-//! The time for what is stored. Many programs trust that a directory or file with the same times is unchanged, so the
-//! time still rises after the clock of the machine was set back.
+//! The time for what is stored. Many programs trust that a directory or file with the same times is
+//! unchanged, so the time still rises after the clock of the machine was set back.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,6 +1,8 @@
-//! What snapshots and clones need besides their own transactions: fills, walks, and the pause in which files are frozen (protocol SN3).
+//! What snapshots and clones need besides their own transactions: fills, walks, and the pause in
+//! which files are frozen (protocol SN3).
 //!
-//! No guarantee depends on the pause. It only keeps writers from adding entries to `WORK` faster than they are removed.
+//! No guarantee depends on the pause. It only keeps writers from adding entries to `WORK` faster
+//! than they are removed.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -34,7 +36,8 @@ use crate::{
     },
 };
 
-/// A pause lasts this long, and is renewed while files are being frozen. So it soon ends after the death of its server.
+/// A pause lasts this long, and is renewed while files are being frozen. So it soon ends after the
+/// death of its server.
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// The longest that one attempt keeps writers waiting.
@@ -46,7 +49,8 @@ const PAUSE_POLL: Duration = Duration::from_millis(50);
 /// The files that one transaction freezes, and how many of these run at the same time.
 const FROZEN_AT_ONCE: (usize, usize) = (64, 4);
 
-/// A request is answered this long before its deadline, so that the client learns why it has to ask again.
+/// A request is answered this long before its deadline, so that the client learns why it has to ask
+/// again.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
 const WALKING: MetaError = MetaError::InProgress {
@@ -137,7 +141,8 @@ impl Namespace {
         if files.is_empty() {
             return Ok(());
         }
-        // Before the pause, because a silent client keeps its lease for long, and a chain can be away for longer.
+        // Before the pause, because a silent client keeps its lease for long, and a chain can be
+        // away for longer.
         let author = Some(Author::new(ClientId(0), deadline));
         for files in files.chunks(FROZEN_AT_ONCE.0) {
             self.freezer

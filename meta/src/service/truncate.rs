@@ -6,14 +6,16 @@
 //! | chunks beyond the end removed, boundary chunk cut | as before | as before |
 //! | last transaction | length, truncate version + 1, no intent, no entry | reports of both older versions are refused |
 //!
-//! All clients see the old length until the last transaction. If a writer saw the new length earlier, the removal could
-//! destroy what it wrote after that. After a crash between the steps, the garbage collector or the next request that
-//! needs the file finishes the truncate. Every step can be repeated while the intent is stored.
+//! All clients see the old length until the last transaction. If a writer saw the new length
+//! earlier, the removal could destroy what it wrote after that. After a crash between the steps,
+//! the garbage collector or the next request that needs the file finishes the truncate. Every step
+//! can be repeated while the intent is stored.
 //!
-//! Several servers may finish one truncate at the same time, and one of them may still be cutting chunks when the file
-//! has its new length and new data. So a server first finds the chunks, then checks that the intent is still stored,
-//! and cuts the chunks only in the version in which it found them (`Chunks::cut`, ADR 0010). Within one server, a lock
-//! keeps requests from doing the same work.
+//! Several servers may finish one truncate at the same time, and one of them may still be cutting
+//! chunks when the file has its new length and new data. So a server first finds the chunks, then
+//! checks that the intent is still stored, and cuts the chunks only in the version in which it
+//! found them (`Chunks::cut`, ADR 0010). Within one server, a lock keeps requests from doing the
+//! same work.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +40,8 @@ use crate::{
     store::{self, garbage::Entry},
 };
 
-/// How long cutting is retried while a client still writes to the chunks, and the pause between two attempts.
+/// How long cutting is retried while a client still writes to the chunks, and the pause between two
+/// attempts.
 const CHANGES_LIMIT: Duration = Duration::from_secs(5);
 const CHANGES_PAUSE: Duration = Duration::from_millis(2);
 
@@ -66,8 +69,9 @@ impl Truncates {
         }
     }
 
-    /// Finishes the truncate of a file, if there is one. Clears its garbage entry if the caller passes it. Returns the inode afterwards.
-    /// `author` is the client that has begun it and waits for the result.
+    /// Finishes the truncate of a file, if there is one. Clears its garbage entry if the caller
+    /// passes it. Returns the inode afterwards. `author` is the client that has begun it and waits
+    /// for the result.
     ///
     /// # Errors
     /// Stale. When the store or storage fails, the truncate remains unfinished.
@@ -123,7 +127,8 @@ impl Truncates {
                 return Ok(Cut::NeedsFreeze);
             };
             let (mut chunks, more) = storage.behind(top, &layout, length).await?;
-            // If the file gets shorter, the chunk at the new end is cut even if it ends in a hole before that (protocol L8).
+            // If the file gets shorter, the chunk at the new end is cut even if it ends in a hole
+            // before that (protocol L8).
             if length >= wanted.old_length {
                 let size = u64::from(layout.chunk_size);
                 chunks.retain(|it| u64::from(it.index) * size + u64::from(it.length) > length);
@@ -131,7 +136,8 @@ impl Truncates {
             if chunks.is_empty() && !more {
                 break;
             }
-            // The chunks belong to the old content only if the intent is still stored. Otherwise they may be new.
+            // The chunks belong to the old content only if the intent is still stored. Otherwise
+            // they may be new.
             found = self.load(inode).await?;
             if Pending::of(&found) != Some(wanted) {
                 continue;
@@ -162,8 +168,8 @@ impl Truncates {
     }
 }
 
-/// The last transaction: stores the length of the intent and clears the intent. `held` is the number of bytes in the
-/// chunks, which was counted if the file had holes.
+/// The last transaction: stores the length of the intent and clears the intent. `held` is the
+/// number of bytes in the chunks, which was counted if the file had holes.
 async fn complete(
     txn: &mut dyn Transaction,
     inode: InodeId,

@@ -1,4 +1,5 @@
-//! Tells the managers of the filesets that need attention or keep the most data, for their health checks and their dashboard.
+//! Tells the managers of the filesets that need attention or keep the most data, for their health
+//! checks and their dashboard.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +19,8 @@ use crate::{
     store::filesets::fileset,
 };
 
-/// The shortest and the longest time between two reports. Within these, reading the filesets takes a hundredth of the time.
+/// The shortest and the longest time between two reports. Within these, reading the filesets takes
+/// a hundredth of the time.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 

@@ -1,11 +1,13 @@
-//! Finds out whether the store belongs to the cluster. The server answers no requests before that is certain.
+//! Finds out whether the store belongs to the cluster. The server answers no requests before that
+//! is certain.
 //!
-//! Using the wrong store would lose data. An empty store is used only for the first namespace of a cluster. Later it
-//! means that a disk is not mounted, or was replaced. A server that used it would show an empty file system, and its
-//! search for orphaned chunks would remove all data.
+//! Using the wrong store would lose data. An empty store is used only for the first namespace of a
+//! cluster. Later it means that a disk is not mounted, or was replaced. A server that used it would
+//! show an empty file system, and its search for orphaned chunks would remove all data.
 //!
-//! The root directory is created first, then the managers record the namespace, then requests are answered. After a
-//! crash in between, the store has a namespace that the managers do not know. The next start records it.
+//! The root directory is created first, then the managers record the namespace, then requests are
+//! answered. After a crash in between, the store has a namespace that the managers do not know. The
+//! next start records it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -209,7 +211,8 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Waits until this process has its node id (protocol M13). Only a server with the right store may ask for it.
+    /// Waits until this process has its node id (protocol M13). Only a server with the right store
+    /// may ask for it.
     pub(crate) async fn claim(&self) -> Result<(), String> {
         if self.claim.acquire().await {
             Ok(())

@@ -1,4 +1,5 @@
-//! Checks whether the store still works and has space, how fast it is, and when it was backed up. The managers get the results.
+//! Checks whether the store still works and has space, how fast it is, and when it was backed up.
+//! The managers get the results.
 
 use std::{sync::Arc, time::Duration};
 

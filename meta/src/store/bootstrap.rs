@@ -28,8 +28,9 @@ pub async fn owner(env: &Env, kv: &dyn Kv) -> Result<Option<Owner>, MetaError> {
     .await
 }
 
-/// Creates the root directory in an empty store. All users can read it, only root can write to it. Returns the owner of
-/// the store: `new`, unless another server has created the root directory before.
+/// Creates the root directory in an empty store. All users can read it, only root can write to it.
+/// Returns the owner of the store: `new`, unless another server has created the root directory
+/// before.
 ///
 /// # Errors
 /// When the store holds other data, or fails.

@@ -1,5 +1,6 @@
-//! `DSET` + inode id of the directory -> `DataSet`. `DUSE` + inode id + field -> one number of its `DataSetUse`, little-endian, 8
-//! bytes. The numbers are changed without being read, because many processes count at the same time.
+//! `DSET` + inode id of the directory -> `DataSet`. `DUSE` + inode id + field -> one number of its
+//! `DataSetUse`, little-endian, 8 bytes. The numbers are changed without being read, because many
+//! processes count at the same time.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
@@ -82,7 +83,8 @@ pub fn count(txn: &mut dyn Transaction, directory: InodeId, added: &DataSetUse) 
     }
 }
 
-/// Counts data that goes with removed files. What is stored of each file is not known, so the files count as average ones.
+/// Counts data that goes with removed files. What is stored of each file is not known, so the files
+/// count as average ones.
 pub async fn count_removed(
     txn: &mut dyn Transaction,
     set: &DataSet,

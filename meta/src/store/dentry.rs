@@ -1,5 +1,5 @@
-//! `DENT` + inode id of the directory + name -> `Dentry`. The name is the last part, so a directory is a range of keys
-//! in byte order of its names.
+//! `DENT` + inode id of the directory + name -> `Dentry`. The name is the last part, so a directory
+//! is a range of keys in byte order of its names.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,8 @@ pub(crate) const PREFIX: [u8; 4] = *b"DENT";
 /// A name and its directory entry.
 pub type Named = (Vec<u8>, Dentry);
 
-/// The value of a name that is newer than a snapshot of its directory (protocol SN5). All others are a `Dentry`, with the stamp 0.
+/// The value of a name that is newer than a snapshot of its directory (protocol SN5). All others
+/// are a `Dentry`, with the stamp 0.
 #[derive(Serialize, Deserialize)]
 struct Stamped(Dentry, u64);
 
@@ -76,7 +77,8 @@ pub async fn load_stamped(
     value.map(|value| read(&key, &value)).transpose()
 }
 
-/// Writes or removes a name, and first saves it if a snapshot needs it. The caller has read the directory for conflict.
+/// Writes or removes a name, and first saves it if a snapshot needs it. The caller has read the
+/// directory for conflict.
 pub async fn set(
     txn: &mut dyn Transaction,
     directory: &Inode,
@@ -138,8 +140,8 @@ pub async fn is_empty(txn: &mut dyn Transaction, parent: InodeId) -> Result<bool
     Ok(page.items.is_empty())
 }
 
-/// A page of the names after `after`, or from the start when that is empty, and whether there are more. Conflicts with
-/// nothing.
+/// A page of the names after `after`, or from the start when that is empty, and whether there are
+/// more. Conflicts with nothing.
 pub async fn list(
     txn: &mut dyn Transaction,
     parent: InodeId,

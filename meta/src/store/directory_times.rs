@@ -1,8 +1,10 @@
-//! `DTIM` + inode id -> when the content of a directory last changed: nanoseconds since 1970, little-endian.
+//! `DTIM` + inode id -> when the content of a directory last changed: nanoseconds since 1970,
+//! little-endian.
 //!
-//! This time is not part of the inode, and is raised without being read, so that changes in one directory do not
-//! conflict (ADR 0004). If the key exists, it is the directory's mtime, and also its ctime unless the ctime of the
-//! inode is later. utimensat stores the new time in the inode and clears this key.
+//! This time is not part of the inode, and is raised without being read, so that changes in one
+//! directory do not conflict (ADR 0004). If the key exists, it is the directory's mtime, and also
+//! its ctime unless the ctime of the inode is later. utimensat stores the new time in the inode and
+//! clears this key.
 
 use kv::{ReadMode, Transaction};
 use types::{

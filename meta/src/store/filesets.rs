@@ -1,6 +1,7 @@
 //! The records of filesets, snapshots, layers and the trash (protocol VO, SN, CL, TS and LY).
 //!
-//! Numbers in their keys are big-endian. A namespace that uses none of these features has none of these records.
+//! Numbers in their keys are big-endian. A namespace that uses none of these features has none of
+//! these records.
 
 pub mod cloning;
 pub mod conversion;

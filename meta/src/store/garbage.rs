@@ -1,6 +1,7 @@
-//! `GCQU` + shard + time (big-endian) + inode id (big-endian) + kind -> work for the garbage collector, which a
-//! transaction could not do itself (protocol N6, L5). Entries of a shard are ordered by time. For a removed file the
-//! value is its layout, because its inode is gone. Otherwise the value is empty.
+//! `GCQU` + shard + time (big-endian) + inode id (big-endian) + kind -> work for the garbage
+//! collector, which a transaction could not do itself (protocol N6, L5). Entries of a shard are
+//! ordered by time. For a removed file the value is its layout, because its inode is gone.
+//! Otherwise the value is empty.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use crate::error::MetaError;
 
 pub(super) const PREFIX: [u8; 4] = *b"GCQU";
 
-/// The number of shards of the queue. Each shard belongs to one metadata server at a time (protocol N7).
+/// The number of shards of the queue. Each shard belongs to one metadata server at a time
+/// (protocol N7).
 pub const SHARDS: u8 = 16;
 
 /// The kind of work.
@@ -50,8 +52,8 @@ impl Garbage {
 /// An entry of the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// When the entry was queued, in nanoseconds since 1970. It serves for ordering and grace periods only. Correctness
-    /// does not depend on it.
+    /// When the entry was queued, in nanoseconds since 1970. It serves for ordering and grace
+    /// periods only. Correctness does not depend on it.
     pub queued_ns: u64,
     /// The inode.
     pub inode: InodeId,
@@ -82,8 +84,8 @@ pub fn range(shard: u8) -> KeyRange {
     KeyRange::prefix(&[a, b, c, d, shard])
 }
 
-/// Removes from `inodes` those whose inode has an entry in the queue. Each page is read in a transaction of its own,
-/// because the queue can be long.
+/// Removes from `inodes` those whose inode has an entry in the queue. Each page is read in a
+/// transaction of its own, because the queue can be long.
 pub async fn leave_out(kv: &dyn Kv, inodes: &mut BTreeSet<InodeId>) -> Result<(), MetaError> {
     let shards: BTreeSet<u8> = inodes.iter().copied().map(shard_of).collect_tree();
     for shard in shards {

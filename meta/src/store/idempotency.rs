@@ -1,8 +1,8 @@
-//! `ANSW` + client id + channel (big-endian) -> the result of the channel's last change, so that a retry changes
-//! nothing and gets the same result (protocol N2).
+//! `ANSW` + client id + channel (big-endian) -> the result of the channel's last change, so that a
+//! retry changes nothing and gets the same result (protocol N2).
 //!
-//! A client has one request under way in each channel, so one result per channel is enough (ADR 0012). A failure is
-//! stored only if another attempt of the request may still be under way.
+//! A client has one request under way in each channel, so one result per channel is enough (ADR
+//! 0012). A failure is stored only if another attempt of the request may still be under way.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -45,7 +45,8 @@ pub fn key_of(caller: &Caller) -> [u8; 22] {
     key(caller.client, caller.request.channel())
 }
 
-/// The encoded response to `caller`'s request, if it ran before. Concurrent runs of one request conflict.
+/// The encoded response to `caller`'s request, if it ran before. Concurrent runs of one request
+/// conflict.
 pub async fn replay(
     txn: &mut dyn Transaction,
     caller: &Caller,
@@ -100,7 +101,8 @@ pub fn record<M: Rpc>(
     store(txn, caller, now_ns, M::METHOD, codec::encode_body(response));
 }
 
-/// Stores that `caller`'s request has failed, so that no other attempt takes effect. Returns false if one has done so meanwhile.
+/// Stores that `caller`'s request has failed, so that no other attempt takes effect. Returns false
+/// if one has done so meanwhile.
 pub async fn record_failure(
     txn: &mut dyn Transaction,
     caller: &Caller,

@@ -17,10 +17,12 @@ pub fn key(inode: InodeId) -> [u8; 12] {
     inode_key(PREFIX, inode)
 }
 
-/// The inode as it is stored. For a directory this does not include the times of its content (`directory_times`).
+/// The inode as it is stored. For a directory this does not include the times of its content
+/// (`directory_times`).
 ///
-/// **A read for conflict first saves an inode that a snapshot still needs** (protocol SN5). Each change begins with such a read, so no
-/// operation can forget that. It costs nothing outside of filesets.
+/// **A read for conflict first saves an inode that a snapshot still needs** (protocol SN5). Each
+/// change begins with such a read, so no operation can forget that. It costs nothing outside of
+/// filesets.
 pub async fn load(
     txn: &mut dyn Transaction,
     inode: InodeId,
@@ -76,7 +78,8 @@ pub async fn require(
     found.ok_or(MetaError::Stale { inode })
 }
 
-/// Reads inodes in one round trip before they are loaded one by one. Does nothing for a local store.
+/// Reads inodes in one round trip before they are loaded one by one. Does nothing for a local
+/// store.
 pub async fn prefetch(
     txn: &mut dyn Transaction,
     inodes: impl Iterator<Item = InodeId> + Send,

@@ -1,6 +1,6 @@
-//! `LACK` + inode id -> the path that a file had when a restore or a check found that some of its chunks
-//! were gone. Opening the file for reading fails until an operator accepts the loss or the file is emptied. Its inode
-//! has `HAS_EXTRAS` set.
+//! `LACK` + inode id -> the path that a file had when a restore or a check found that some of its
+//! chunks were gone. Opening the file for reading fails until an operator accepts the loss or the
+//! file is emptied. Its inode has `HAS_EXTRAS` set.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{id::InodeId, inode::Inode};
@@ -36,7 +36,8 @@ pub async fn clear(txn: &mut dyn Transaction, inode: InodeId) -> Result<(), Meta
     Ok(())
 }
 
-/// A page of marked files with their paths, starting after the inode `after`, and whether there are more.
+/// A page of marked files with their paths, starting after the inode `after`, and whether there are
+/// more.
 pub async fn list(
     txn: &mut dyn Transaction,
     after: Option<InodeId>,

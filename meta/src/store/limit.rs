@@ -1,13 +1,18 @@
 //! The records of quotas and cache directories:
 //!
 //! - `LIMS` + top directory + kind -> `Limits`.
-//! - `LNUM` + top directory + kind + counter -> a number. Changes of counters conflict with no other change.
+//! - `LNUM` + top directory + kind + counter -> a number. Changes of counters conflict with no
+//!   other change.
 //! - `MEMB` + inode id -> `LimitMember`, for each inode that `is_counted`.
-//! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole directories that a cache may remove.
-//! - `LHLD` + top directory + inode id -> nothing, for each file of a quota for which its clients may hold more than they need.
-//! - `LEMP` + top directory + checksum of the path below it + name -> time and perhaps a whole directory, for each directory that a cache has removed lately.
+//! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole
+//!   directories that a cache may remove.
+//! - `LHLD` + top directory + inode id -> nothing, for each file of a quota for which its clients
+//!   may hold more than they need.
+//! - `LEMP` + top directory + checksum of the path below it + name -> time and perhaps a whole
+//!   directory, for each directory that a cache has removed lately.
 //!
-//! Invariant: the bytes and files of a directory are the sums over its members, also after its limits were removed. `replace` keeps it.
+//! Invariant: the bytes and files of a directory are the sums over its members, also after its
+//! limits were removed. `replace` keeps it.
 
 use std::ops::Range;
 
@@ -56,7 +61,8 @@ pub enum Counter {
     Removals = 5,
 }
 
-/// The quota and the cache for which an inode counts: the nearest directory of each kind above it, or the inode itself.
+/// The quota and the cache for which an inode counts: the nearest directory of each kind above it,
+/// or the inode itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tops {
     /// The top of the quota.
@@ -88,16 +94,19 @@ pub enum Removal {
     Never,
     /// A directory goes when the cache has removed the last name in it.
     WhenEmptied,
-    /// A file, or a directory that got its name by a rename, goes when it was not used for the longest time.
+    /// A file, or a directory that got its name by a rename, goes when it was not used for the
+    /// longest time.
     InTurn,
-    /// A file is larger than the cache, or a whole directory has lost its name. It goes as soon as it is not in use.
+    /// A file is larger than the cache, or a whole directory has lost its name. It goes as soon as
+    /// it is not in use.
     Now,
 }
 
 /// A directory and a name in it.
 pub type OwnedName = (InodeId, Vec<u8>);
 
-/// How an inode is counted. An inode that counts for nothing has the default value, which is not stored.
+/// How an inode is counted. An inode that counts for nothing has the default value, which is not
+/// stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitMember {
     /// What it counts for.
@@ -110,10 +119,11 @@ pub struct LimitMember {
     pub is_unnamed: bool,
     /// How many of its names are not in its quota.
     pub names_outside: u32,
-    /// The part of `data` that counts for its cache. A file that is being written counts as it was before, because it may turn out to be
-    /// larger than the cache.
+    /// The part of `data` that counts for its cache. A file that is being written counts as it was
+    /// before, because it may turn out to be larger than the cache.
     pub cached: u64,
-    /// Its names in its cache. It has several only if it had them before its directories became a cache.
+    /// Its names in its cache. It has several only if it had them before its directories became a
+    /// cache.
     pub names: Vec<OwnedName>,
     /// When the cache removes them.
     pub removal: Removal,
@@ -169,7 +179,8 @@ impl LimitMember {
     }
 }
 
-/// The bytes of an inode without its holes. While a truncate is under way, this is the most that can be left.
+/// The bytes of an inode without its holes. While a truncate is under way, this is the most that
+/// can be left.
 pub fn data_of(inode: &Inode) -> u64 {
     match inode.data {
         InodeData::File { length, holes, .. } => length.saturating_sub(holes).min(inode.length()),
@@ -229,7 +240,8 @@ pub fn store(txn: &mut dyn Transaction, id: LimitId, limits: Option<&Limits>) {
     }
 }
 
-/// Up to `limit` directories with limits, in the order of their keys, from the one after `after` on. Conflicts with nothing.
+/// Up to `limit` directories with limits, in the order of their keys, from the one after `after`
+/// on. Conflicts with nothing.
 pub async fn list(
     txn: &mut dyn Transaction,
     after: Option<LimitId>,
@@ -320,7 +332,8 @@ pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<LimitMem
     }
 }
 
-/// Changes the record of an inode from `old` to `new`, together with the counters and the order of uses.
+/// Changes the record of an inode from `old` to `new`, together with the counters and the order of
+/// uses.
 pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &LimitMember, new: &LimitMember) {
     if old == new {
         return;
@@ -390,7 +403,8 @@ pub(crate) async fn cut(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), 
     Ok(())
 }
 
-/// Up to `limit` files of a quota, from the one after `after` on, that have spare bytes or no name. Conflicts with nothing.
+/// Up to `limit` files of a quota, from the one after `after` on, that have spare bytes or no name.
+/// Conflicts with nothing.
 pub async fn held(
     txn: &mut dyn Transaction,
     top: InodeId,
@@ -411,8 +425,8 @@ pub async fn held(
         .collect()
 }
 
-/// Up to `limit` inodes of a cache whose `LimitMember::turn_ns` lies in a range, with these times. The oldest one comes first. Conflicts with
-/// nothing.
+/// Up to `limit` inodes of a cache whose `LimitMember::turn_ns` lies in a range, with these times.
+/// The oldest one comes first. Conflicts with nothing.
 pub async fn oldest(
     txn: &mut dyn Transaction,
     top: InodeId,
@@ -452,8 +466,9 @@ pub fn restore_use(txn: &mut dyn Transaction, inode: InodeId, member: &LimitMemb
 /// The place of a name in a cache.
 #[derive(Debug)]
 pub struct CachedPath {
-    /// The key of its note. It has the path instead of the directory above, because that can be removed and made again too. If two paths have
-    /// one checksum, a rename fails once that could have succeeded.
+    /// The key of its note. It has the path instead of the directory above, because that can be
+    /// removed and made again too. If two paths have one checksum, a rename fails once that could
+    /// have succeeded.
     key: Vec<u8>,
     /// The outermost whole directory above it (protocol TR15).
     pub whole: Option<(InodeId, LimitMember)>,
@@ -487,7 +502,8 @@ impl CachedPath {
         Ok(Self { key, whole })
     }
 
-    /// Notes that the cache has removed the directory with this path, or will if it removes the whole directory above it.
+    /// Notes that the cache has removed the directory with this path, or will if it removes the
+    /// whole directory above it.
     pub fn note_emptied(&self, txn: &mut dyn Transaction, now_ns: u64) {
         let whole = self.whole.as_ref().map(|(whole, _)| whole.0);
         let value = [now_ns].into_iter().chain(whole).flat_map(u64::to_le_bytes);
@@ -517,8 +533,8 @@ fn split_emptied(key: &[u8], value: &[u8]) -> Result<(u64, Option<InodeId>), Met
     ))
 }
 
-/// Removes the notes from before `before_ns` among the next `limit` ones behind the key `after`. Returns the key behind which the next call
-/// continues, which is empty after the last note.
+/// Removes the notes from before `before_ns` among the next `limit` ones behind the key `after`.
+/// Returns the key behind which the next call continues, which is empty after the last note.
 pub async fn expire_emptied(
     txn: &mut dyn Transaction,
     before_ns: u64,
@@ -550,7 +566,8 @@ mod tests {
 
     #[test]
     fn the_encoding_of_a_member_does_not_change() {
-        // Quota 5, cache 6, length 300, 400 bytes reserved, the name `a` in directory 7, used at 8, turnover 9.
+        // Quota 5, cache 6, length 300, 400 bytes reserved, the name `a` in directory 7, used at 8,
+        // turnover 9.
         let pinned = b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x00\x08\x09";
         let member: LimitMember = codec::decode(pinned).unwrap();
         assert_eq!(LimitKind::ALL.map(|it| member.amount(it).bytes), [400, 300]);

@@ -1,4 +1,5 @@
-//! `LOCK` + inode id + client id (big-endian) + owner (big-endian) -> `OwnedLocks`: advisory locks on ranges of a file.
+//! `LOCK` + inode id + client id (big-endian) + owner (big-endian) -> `OwnedLocks`: advisory locks
+//! on ranges of a file.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
@@ -82,8 +83,8 @@ pub fn store(txn: &mut dyn Transaction, holder: LockHolder, locks: &OwnedLocks) 
     }
 }
 
-/// The first lock of another holder that conflicts with `lock`, and its holder. A client that manages the locks of the file does not
-/// conflict with itself.
+/// The first lock of another holder that conflicts with `lock`, and its holder. A client that
+/// manages the locks of the file does not conflict with itself.
 pub async fn in_the_way(
     txn: &mut dyn Transaction,
     holder: LockHolder,

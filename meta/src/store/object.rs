@@ -1,8 +1,9 @@
-//! `DOBJ` + inode id of a data set + key -> `ObjectFile`: the files of a data set. Keys are relative to the prefix of the data set, and those of
-//! directories end with `/`.
+//! `DOBJ` + inode id of a data set + key -> `ObjectFile`: the files of a data set. Keys are
+//! relative to the prefix of the data set, and those of directories end with `/`.
 //!
-//! `DDIR` + inode id of a data set + inode id of a directory in it -> the URL of that directory. `DLRU` + inode id of a data set + the URL of a
-//! directory -> when a file in it was last used, in seconds since 1970, little-endian, 8 bytes.
+//! `DDIR` + inode id of a data set + inode id of a directory in it -> the URL of that directory.
+//! `DLRU` + inode id of a data set + the URL of a directory -> when a file in it was last used, in
+//! seconds since 1970, little-endian, 8 bytes.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
 use types::{codec, data_set::ObjectFile, id::InodeId};
@@ -82,7 +83,8 @@ pub(super) fn range_below(prefix: [u8; 4], set: InodeId, below: &str, after: &st
     range
 }
 
-/// Files in the order of their keys, and whether there are more. In reverse order, the last ones come first.
+/// Files in the order of their keys, and whether there are more. In reverse order, the last ones
+/// come first.
 pub async fn list(
     txn: &mut dyn Transaction,
     which: Which<'_>,

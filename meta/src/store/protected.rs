@@ -1,5 +1,5 @@
-//! `PROT` + inode id -> an empty value. It marks an inode that is immutable or append-only (protocol N10). While there is none, a tree can be
-//! removed without looking into it.
+//! `PROT` + inode id -> an empty value. It marks an inode that is immutable or append-only
+//! (protocol N10). While there is none, a tree can be removed without looking into it.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::id::InodeId;

@@ -1,5 +1,5 @@
-//! `INOS` + inode id + session id (big-endian) -> `FileSession`: a file that is open for writing, a program that runs,
-//! or a removed file that is still open.
+//! `INOS` + inode id + session id (big-endian) -> `FileSession`: a file that is open for writing, a
+//! program that runs, or a removed file that is still open.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
@@ -49,7 +49,8 @@ pub fn clear(txn: &mut dyn Transaction, inode: InodeId, session: SessionId) {
     txn.clear(&key(inode, session));
 }
 
-/// Whether a file has a session other than `except`. Conflicts when a session is added or removed meanwhile.
+/// Whether a file has a session other than `except`. Conflicts when a session is added or removed
+/// meanwhile.
 pub async fn any(
     txn: &mut dyn Transaction,
     inode: InodeId,
@@ -74,7 +75,8 @@ pub async fn any(
     Ok(false)
 }
 
-/// The sessions of clients other than `client` that run the file as a program, or those that write it.
+/// The sessions of clients other than `client` that run the file as a program, or those that write
+/// it.
 pub async fn elsewhere(
     txn: &mut dyn Transaction,
     inode: InodeId,

@@ -1,7 +1,9 @@
-//! `DSUB` + inode id -> the number of directories in a directory, little-endian, 8 bytes. A missing key means 0.
+//! `DSUB` + inode id -> the number of directories in a directory, little-endian, 8 bytes. A missing
+//! key means 0.
 //!
-//! stat(2) shows the number as part of the link count. It is not stored in the inode, and is changed without being
-//! read, so that transactions which create directories in one parent do not conflict (ADR 0004).
+//! stat(2) shows the number as part of the link count. It is not stored in the inode, and is
+//! changed without being read, so that transactions which create directories in one parent do not
+//! conflict (ADR 0004).
 
 use kv::{ReadMode, Transaction};
 use types::{
@@ -32,8 +34,9 @@ pub fn clear(txn: &mut dyn Transaction, directory: InodeId) {
     txn.clear(&key(directory));
 }
 
-/// Returns the inode with the link count that clients see: the name of the directory, its `.`, and the `..` of each
-/// subdirectory. Reads without conflict, and only for directories that have a name.
+/// Returns the inode with the link count that clients see: the name of the directory, its `.`, and
+/// the `..` of each subdirectory. Reads without conflict, and only for directories that have a
+/// name.
 pub async fn merge(txn: &mut dyn Transaction, mut inode: Inode) -> Result<Inode, MetaError> {
     // With an origin, the number is not known, which programs such as find(1) take 1 for.
     if inode.kind() == FileKind::Directory && inode.nlink > 0 && inode.origin().is_none() {

@@ -1,5 +1,6 @@
-//! `UNRP` + inode id -> an empty value. It marks a file whose length is uncertain: a write session ended without a
-//! usable report while others continued. The last session to end asks the chains (protocol L4).
+//! `UNRP` + inode id -> an empty value. It marks a file whose length is uncertain: a write session
+//! ended without a usable report while others continued. The last session to end asks the chains
+//! (protocol L4).
 
 use kv::{ReadMode, Transaction};
 use types::id::InodeId;

@@ -1,5 +1,5 @@
-//! `UPLD` + inode id of the directory -> `Upload`: its finished files appear in a bucket. `UOBJ` + inode id + key -> `UploadedFile`.
-//! The inode of the directory has `HAS_EXTRAS` set.
+//! `UPLD` + inode id of the directory -> `Upload`: its finished files appear in a bucket. `UOBJ` +
+//! inode id + key -> `UploadedFile`. The inode of the directory has `HAS_EXTRAS` set.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
@@ -79,7 +79,8 @@ pub fn clear_file(txn: &mut dyn Transaction, directory: InodeId, key: &str) {
     txn.clear(&keyed(FILE, directory, key));
 }
 
-/// A page of the uploaded files that belong to a part (`is_below`) and follow a key, and whether there are more.
+/// A page of the uploaded files that belong to a part (`is_below`) and follow a key, and whether
+/// there are more.
 pub async fn list_files(
     txn: &mut dyn Transaction,
     directory: InodeId,

@@ -1,8 +1,9 @@
-//! `XATR` + inode id + name -> the unmodified value of an extended attribute. Attributes are not part of the inode,
-//! because they are rarely read together with it, and can be larger than everything else in it.
+//! `XATR` + inode id + name -> the unmodified value of an extended attribute. Attributes are not
+//! part of the inode, because they are rarely read together with it, and can be larger than
+//! everything else in it.
 //!
-//! The functions here read without conflict. Every transaction that changes attributes also reads the inode for
-//! conflict and writes it.
+//! The functions here read without conflict. Every transaction that changes attributes also reads
+//! the inode for conflict and writes it.
 
 use kv::{KeyRange, ReadMode, Transaction};
 use types::{id::InodeId, inode::Inode};
@@ -12,8 +13,8 @@ use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"XATR";
 
-/// Programs with this attribute run with additional capabilities (capabilities(7)). It is removed when the content or
-/// the owner changes.
+/// Programs with this attribute run with additional capabilities (capabilities(7)). It is removed
+/// when the content or the owner changes.
 pub(crate) const CAPABILITY: &[u8] = b"security.capability";
 
 /// The key of an attribute.

@@ -1,5 +1,6 @@
-//! Planted mistakes in the metadata servers have to be found: by the random operations of `model`, or by a race that is run on purpose.
-//! Those that need clients and chains are in the simulation (`sim::LAYER_MISTAKES`).
+//! Planted mistakes in the metadata servers have to be found: by the random operations of `model`,
+//! or by a race that is run on purpose. Those that need clients and chains are in the simulation
+//! (`sim::LAYER_MISTAKES`).
 
 use std::{panic::AssertUnwindSafe, path::Path, time::Duration};
 
@@ -73,7 +74,8 @@ const MISTAKES: [Planted; 21] = [
     Planted::LostKeys("TASK"),
 ];
 
-/// Makes the next change of a file take it for saved. No operation of the servers can forget that by itself.
+/// Makes the next change of a file take it for saved. No operation of the servers can forget that
+/// by itself.
 pub(super) async fn skip_saving(real: &Real, path: &str) {
     let (id, txn) = (
         real.find(path).await.unwrap().id,

@@ -1,4 +1,5 @@
-//! Random operations on two servers give what plain copies give. Afterwards, nothing is left of snapshots, clones and the trash.
+//! Random operations on two servers give what plain copies give. Afterwards, nothing is left of
+//! snapshots, clones and the trash.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -518,7 +519,8 @@ async fn snapshots_clones_and_the_trash_equal_plain_copies() {
     }
 }
 
-/// A clone was in the trash when the others were filled, and kept its snapshot for ever afterwards (protocol CL4).
+/// A clone was in the trash when the others were filled, and kept its snapshot for ever afterwards
+/// (protocol CL4).
 #[tokio::test(start_paused = true)]
 async fn seed_71_frees_the_snapshot_of_a_clone_that_was_in_the_trash() {
     run(71, None).await;

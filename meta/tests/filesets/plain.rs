@@ -12,7 +12,8 @@ pub(super) struct Shown {
     pub(super) chunks: BTreeMap<u32, u32>,
 }
 
-/// A copy of a tree by paths, which begin with a slash. The top has the empty one. Names of one file have the same number.
+/// A copy of a tree by paths, which begin with a slash. The top has the empty one. Names of one
+/// file have the same number.
 pub(super) type Tree = BTreeMap<String, (u32, Shown)>;
 
 /// Inodes are numbers. The root has the empty path.

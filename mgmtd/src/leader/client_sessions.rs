@@ -1,8 +1,9 @@
-//! The clients that have a session with the cluster (protocol M7). The leader keeps them in memory. All functions are
-//! pure and get the present time as `now`.
+//! The clients that have a session with the cluster (protocol M7). The leader keeps them in memory.
+//! All functions are pure and get the present time as `now`.
 //!
-//! Invariant: a client is missing from the list only if it has not renewed its session for the whole expiry time, or
-//! has ended it. A new leader does not know the sessions, so it refuses to list them until one expiry time has passed.
+//! Invariant: a client is missing from the list only if it has not renewed its session for the
+//! whole expiry time, or has ended it. A new leader does not know the sessions, so it refuses to
+//! list them until one expiry time has passed.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,17 +19,20 @@ use types::{
 
 /// The most sessions. More clients are refused, so that memory stays bounded.
 const SESSIONS_MAX: usize = 100_000;
-/// The most sessions of one key, so that no key takes them all. With the longest descriptions, they still fit into one reply.
+/// The most sessions of one key, so that no key takes them all. With the longest descriptions, they
+/// still fit into one reply.
 const KEY_SESSIONS_MAX: usize = 10_000;
 /// The longest description of a session.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
 
 /// The most clients in one page of their list.
 const PAGE: usize = 1000;
-/// The most sessions with which the sources of the load are kept, because these take much more memory than a session.
+/// The most sessions with which the sources of the load are kept, because these take much more
+/// memory than a session.
 const DETAILED_MAX: usize = 20_000;
 
-/// A leader has heard from every running client after this time, because they renew their sessions every 10 s.
+/// A leader has heard from every running client after this time, because they renew their sessions
+/// every 10 s.
 const HEARD_AFTER: Duration = Duration::from_secs(12);
 const _: () = assert!(exceeds(HEARD_AFTER, &[SESSION_RENEWAL]));
 const _: () = assert!(exceeds(types::session::CLIENT_GONE_AFTER, &[HEARD_AFTER]));
@@ -47,7 +51,8 @@ pub(crate) struct ClientSessions {
 struct Entry {
     session: ClientSession,
     renewed: Instant,
-    /// The name of the client, if its key is on the list. No other client on the list can renew or end the session.
+    /// The name of the client, if its key is on the list. No other client on the list can renew or
+    /// end the session.
     owner: Option<String>,
     /// The address from which it was renewed.
     peer: Option<Arc<str>>,
@@ -95,8 +100,8 @@ impl ClientSessions {
     /// Opens or renews a session.
     ///
     /// # Errors
-    /// InvalidArgument for an overlong description; Overloaded when there are too many clients; Unauthorized when the
-    /// session belongs to another client.
+    /// InvalidArgument for an overlong description; Overloaded when there are too many clients;
+    /// Unauthorized when the session belongs to another client.
     pub(crate) fn extend(
         &mut self,
         now: Instant,
@@ -174,7 +179,8 @@ impl ClientSessions {
 
     fn check_owner(&self, client: ClientId, owner: Option<&str>) -> Result<(), Status> {
         match self.sessions.get(&client) {
-            // A request without a key arrives only in an open cluster, where a client can get or lose its key.
+            // A request without a key arrives only in an open cluster, where a client can get or
+            // lose its key.
             Some(entry)
                 if entry
                     .owner

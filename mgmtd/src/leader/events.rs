@@ -1,6 +1,8 @@
-//! The recent events of the cluster (protocol OP32). The leader makes them from its checks and jobs, and the other managers copy them.
+//! The recent events of the cluster (protocol OP32). The leader makes them from its checks and
+//! jobs, and the other managers copy them.
 //!
-//! They are not in the log of the group: an overloaded or stopped cluster has the most events, and they must not add to its work.
+//! They are not in the log of the group: an overloaded or stopped cluster has the most events, and
+//! they must not add to its work.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,9 +21,11 @@ use super::reports::clean;
 
 /// The most events that are kept.
 const EVENTS_MAX: usize = 2000;
-/// A check ends when its cause has been absent for this long. So one that comes and goes is one event.
+/// A check ends when its cause has been absent for this long. So one that comes and goes is one
+/// event.
 const QUIET: Duration = Duration::from_secs(60);
-/// These checks also appear for a moment when a node joins or dies, or after the manager was suspended. They begin when they have lasted this long.
+/// These checks also appear for a moment when a node joins or dies, or after the manager was
+/// suspended. They begin when they have lasted this long.
 const FLEETING: ([Kind; 2], Duration) =
     ([Kind::NodeLate, Kind::LinkCut], Duration::from_millis(900));
 const JOB: &str = "job";
@@ -31,7 +35,8 @@ const JOB: &str = "job";
 pub(crate) struct Events {
     /// Oldest first.
     all: VecDeque<Event>,
-    /// The checks that have not ended, by kind and subject, and when this leader has seen them last.
+    /// The checks that have not ended, by kind and subject, and when this leader has seen them
+    /// last.
     open: BTreeMap<(String, String), Instant>,
     /// The fleeting checks at the last look, and since when they have been there.
     fleeting: BTreeMap<(String, String), Instant>,

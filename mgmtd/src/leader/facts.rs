@@ -1,5 +1,6 @@
-//! What the leader knows besides the replicated state: the reports of nodes, and for how long things have been as they are.
-//! The scheduler and the checks of health are pure functions of the state and these facts.
+//! What the leader knows besides the replicated state: the reports of nodes, and for how long
+//! things have been as they are. The scheduler and the checks of health are pure functions of the
+//! state and these facts.
 //!
 //! The log has no times. So a new leader counts all periods from the beginning of its term.
 
@@ -88,7 +89,8 @@ type SlowDisks = BTreeMap<Location, (u64, u64)>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) settings: JobSettings,
-    /// Whether this leader has heard from all storage nodes that are alive. Until then, nothing is scheduled.
+    /// Whether this leader has heard from all storage nodes that are alive. Until then, nothing is
+    /// scheduled.
     pub(crate) is_complete: bool,
     /// What nodes have reported, without the disks of storage nodes.
     pub(crate) space: SpaceReply,
@@ -98,10 +100,11 @@ pub(crate) struct Facts {
     pub(crate) bytes: BTreeMap<TargetId, u64>,
     /// For how long each failed node has been away.
     pub(crate) away: BTreeMap<NodeId, Duration>,
-    /// For how long a target has not served because its node is away, or its disk is broken or full. For a member of a group, any
-    /// reason counts: its disk may have been replaced.
+    /// For how long a target has not served because its node is away, or its disk is broken or
+    /// full. For a member of a group, any reason counts: its disk may have been replaced.
     pub(crate) troubled: BTreeMap<TargetId, Duration>,
-    /// The members of groups that do not serve, each with a target that has rebuilt its shards, if there is one.
+    /// The members of groups that do not serve, each with a target that has rebuilt its shards, if
+    /// there is one.
     pub(crate) absent_members: BTreeMap<ChainId, Option<TargetId>>,
     /// The rest of each period of maintenance.
     pub(crate) maintenance: BTreeMap<NodeId, Duration>,
@@ -112,7 +115,8 @@ pub(crate) struct Facts {
     /// The failed nodes that run again, with the time until they are taken back.
     pub(crate) held_back: BTreeMap<NodeId, Duration>,
     pub(crate) slow: SlowDisks,
-    /// No disk has come or gone, no chain has changed and no job has run for so long that a rebalance is considered.
+    /// No disk has come or gone, no chain has changed and no job has run for so long that a
+    /// rebalance is considered.
     pub(crate) is_quiet: bool,
     /// The disks that have been above `RELIEF_PERCENT` for a while.
     pub(crate) overfull: BTreeSet<Location>,
@@ -122,7 +126,8 @@ pub(crate) struct Facts {
     pub(crate) filesets: Arc<[FilesetInfo]>,
     /// Clients, each with a server that it cannot reach.
     pub(crate) unreachable: Vec<(String, NodeId)>,
-    /// For how long some server has not reported the release of this manager, or the cluster has had a lower level.
+    /// For how long some server has not reported the release of this manager, or the cluster has
+    /// had a lower level.
     pub(crate) upgrading: Option<Duration>,
     /// A node has a map that this leader does not know.
     pub(crate) behind: Option<Behind>,
@@ -130,7 +135,8 @@ pub(crate) struct Facts {
     pub(crate) mistake: Option<Mistake>,
 }
 
-/// The typical one of some times, and the time from which on one is slow in comparison, in microseconds.
+/// The typical one of some times, and the time from which on one is slow in comparison, in
+/// microseconds.
 pub(crate) fn usual_and_slow(mut times: Vec<u64>) -> (u64, u64) {
     times.sort_unstable();
     // The lower median, so that the slow one of two is found.
@@ -247,7 +253,8 @@ pub(crate) struct Timers {
     overfull: Since<Location>,
     upgrading: Since<()>,
     pub(crate) reports: Reports,
-    /// The usable disks and the sum of the versions of all chains, and since when they have been the same.
+    /// The usable disks and the sum of the versions of all chains, and since when they have been
+    /// the same.
     quiet: Option<((Vec<Location>, u64), Instant)>,
     /// The disks that were slow at each of the last looks.
     slow: VecDeque<(Instant, SlowDisks)>,

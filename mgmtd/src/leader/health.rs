@@ -1,7 +1,8 @@
-//! Judges the health of the cluster (protocol OP23): a pure function of the state and the facts. `penstock status`, the page
-//! and the metrics all show its result.
+//! Judges the health of the cluster (protocol OP23): a pure function of the state and the facts.
+//! `penstock status`, the page and the metrics all show its result.
 //!
-//! A warning is work for a person, and has a remedy. It disappears with its cause. Everything else is a note.
+//! A warning is work for a person, and has a remedy. It disappears with its cause. Everything else
+//! is a note.
 
 mod groups;
 mod reported;
@@ -87,7 +88,8 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     }
 }
 
-/// Whether a chain or group has two targets in one rack. This is much faster than finding out whether that could be avoided.
+/// Whether a chain or group has two targets in one rack. This is much faster than finding out
+/// whether that could be avoided.
 fn shares_a_rack(routing: &RoutingInfo) -> bool {
     let racks = routing
         .nodes

@@ -1,9 +1,10 @@
-//! Remembers which entries changed in the last versions of the map, so that a subscriber with one of them gets only the
-//! changes (protocol M5).
+//! Remembers which entries changed in the last versions of the map, so that a subscriber with one
+//! of them gets only the changes (protocol M5).
 //!
-//! Only the keys of changed entries are kept, not their values: a delta takes the values from the map that it leads to.
-//! One step may contain several log entries. A subscriber gets the whole map if its own map was not published by this
-//! manager or is too old. The history is derived from the state, and its size is limited.
+//! Only the keys of changed entries are kept, not their values: a delta takes the values from the
+//! map that it leads to. One step may contain several log entries. A subscriber gets the whole map
+//! if its own map was not published by this manager or is too old. The history is derived from the
+//! state, and its size is limited.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -55,7 +56,8 @@ impl Changed {
         }
     }
 
-    /// Collecting sorts the keys and builds each set at once, which is several times faster than adding them one by one.
+    /// Collecting sorts the keys and builds each set at once, which is several times faster than
+    /// adding them one by one.
     fn union<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> Self {
         Self {
             nodes: all.clone().flat_map(|it| &it.nodes).copied().collect(),
@@ -120,8 +122,8 @@ impl History {
         }
     }
 
-    /// Returns the changes from version `known` of the map to `now`. Returns `None` if they are not remembered, or are
-    /// not fewer than the entries of the map.
+    /// Returns the changes from version `known` of the map to `now`. Returns `None` if they are not
+    /// remembered, or are not fewer than the entries of the map.
     pub(crate) fn since(&self, known: RoutingVersion, now: &RoutingInfo) -> Option<RoutingDelta> {
         let begin = self.steps.partition_point(|step| step.to <= known);
         let end = self.steps.partition_point(|step| step.to <= now.version);

@@ -1,8 +1,10 @@
-//! What the leader knows about the nodes from their heartbeats: starts, heartbeat numbers, lease renewals, and the
-//! local states of targets. All functions are pure and get the present time as `now`.
+//! What the leader knows about the nodes from their heartbeats: starts, heartbeat numbers, lease
+//! renewals, and the local states of targets. All functions are pure and get the present time as
+//! `now`.
 //!
-//! Heartbeats wait for the lock of the `LeaseTable`. So nothing that is done with it looks at all targets: that is done
-//! with a copy of `Heard`, which shares the reports about targets (protocol M10).
+//! Heartbeats wait for the lock of the `LeaseTable`. So nothing that is done with it looks at all
+//! targets: that is done with a copy of `Heard`, which shares the reports about targets
+//! (protocol M10).
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -14,19 +16,21 @@
 //!
 //! Invariants (`docs/internals/design/node-leases.md` has the reasons):
 //! - A node is declared failed no earlier than lease + margin after its last renewal *here*.
-//! - A node gets no lease from the moment when `begin` declares it failed until that entry is applied (`decided`). After
-//!   that it gets one only when the state calls it alive again and it uses a map that contains its failure (its fence).
-//! - A new leader plans no change of a chain until every alive storage node has reported or is declared failed
-//!   (protocol M6).
-//! - A reported state is valid only for the start of the node that reported it, and for the chain version that it was
-//!   reported with.
-//! - A serving target that its node reports as Offline is taken out only when another serving target has been heard from
-//!   since. Until then it holds all acknowledged writes, and if all others turn out to be dead, it belongs to the last
-//!   serving set. The same holds for a target whose node has failed while the others are late: nodes that die together
-//!   have sent their last heartbeats at different times (protocol DU5).
-//! - A target that does not serve counts as Offline if the last serving target reports that it cannot reach it: it
-//!   would block the writes of its chain, and nothing depends on it. A serving target that cannot be reached is asked
-//!   to step down (`out_of_reach`).
+//! - A node gets no lease from the moment when `begin` declares it failed until that entry is
+//!   applied (`decided`). After that it gets one only when the state calls it alive again and it
+//!   uses a map that contains its failure (its fence).
+//! - A new leader plans no change of a chain until every alive storage node has reported or is
+//!   declared failed (protocol M6).
+//! - A reported state is valid only for the start of the node that reported it, and for the chain
+//!   version that it was reported with.
+//! - A serving target that its node reports as Offline is taken out only when another serving
+//!   target has been heard from since. Until then it holds all acknowledged writes, and if all
+//!   others turn out to be dead, it belongs to the last serving set. The same holds for a target
+//!   whose node has failed while the others are late: nodes that die together have sent their last
+//!   heartbeats at different times (protocol DU5).
+//! - A target that does not serve counts as Offline if the last serving target reports that it
+//!   cannot reach it: it would block the writes of its chain, and nothing depends on it. A serving
+//!   target that cannot be reached is asked to step down (`out_of_reach`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -76,7 +80,8 @@ pub(crate) struct LeaseTable {
     unheard: BTreeMap<NodeId, Instant>,
     /// The nodes that a plan has declared failed, until it is certain that the plan was applied.
     deciding: BTreeSet<NodeId>,
-    /// The silent nodes whose ids another process has claimed since the last plan. M11 does not delay their failure.
+    /// The silent nodes whose ids another process has claimed since the last plan. M11 does not
+    /// delay their failure.
     claimed: BTreeSet<NodeId>,
     processes: BTreeMap<NodeId, Processes>,
     /// The nodes that report a successor that they cannot reach.
@@ -193,7 +198,8 @@ impl LeaseTable {
     /// Checks that a heartbeat is not outdated. Renews no lease.
     ///
     /// # Errors
-    /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are unknown here.
+    /// StaleHeartbeat for an old number or a replaced boot. Conflict if it omits targets that are
+    /// unknown here.
     pub(crate) fn check_order(
         &mut self,
         now: Instant,
@@ -221,8 +227,9 @@ impl LeaseTable {
         let mut news = self.awaits_heartbeat || !self.heard.has_heard(id);
         let node = self.heard.nodes.entry(id);
         let node = node.or_insert_with(|| NodeLease::new(heartbeat.boot, now, deciding));
-        // A node that missed the reply sends the heartbeat again with the same number. It gets the same reply and
-        // counts its lease from the first attempt, so the renewal here does not change.
+        // A node that missed the reply sends the heartbeat again with the same number. It gets the
+        // same reply and counts its lease from the first attempt, so the renewal here does not
+        // change.
         if node.is_new(heartbeat) {
             let has_run = !node.restart(heartbeat, now);
             if has_run && is_storage && now > node.renewed + self.heard.times.lease / 2 {
@@ -255,12 +262,14 @@ impl LeaseTable {
         Ok(Accepted { lease, news })
     }
 
-    /// Notes that the leader's loop runs. It does so at least every `ROUND_INTERVAL`, unless this manager is late.
+    /// Notes that the leader's loop runs. It does so at least every `ROUND_INTERVAL`, unless this
+    /// manager is late.
     pub(crate) fn note_round(&mut self, now: Instant) {
         self.patience.note_round(now);
     }
 
-    /// Notes that this manager has refused a request, so that nodes may be silent through no fault of theirs.
+    /// Notes that this manager has refused a request, so that nodes may be silent through no fault
+    /// of theirs.
     pub(crate) fn suspect_self(&mut self, now: Instant) {
         self.patience.suspect_self(now);
     }
@@ -344,8 +353,8 @@ impl LeaseTable {
                 .all(|node| self.heard.has_heard(node.id))
     }
 
-    /// Returns the serving targets on `node` that their predecessor cannot reach. The writes of their chains wait for
-    /// them.
+    /// Returns the serving targets on `node` that their predecessor cannot reach. The writes of
+    /// their chains wait for them.
     pub(crate) fn out_of_reach(&self, node: NodeId, routing: &RoutingInfo) -> Vec<StepDown> {
         let steps = self.complaining.iter();
         steps

@@ -1,4 +1,5 @@
-//! The leader's memory of what servers and clients report besides heartbeats (protocol OP24). It only informs operators.
+//! The leader's memory of what servers and clients report besides heartbeats (protocol OP24). It
+//! only informs operators.
 //!
 //! Reports are cut to a fixed size and expire, so that no sender fills the memory.
 
@@ -138,7 +139,8 @@ impl Reports {
         self.details.insert(node, Arc::new(details));
     }
 
-    /// The details of the servers in the map. Of one that is away, only its name and the paths of its disks remain.
+    /// The details of the servers in the map. Of one that is away, only its name and the paths of
+    /// its disks remain.
     pub(crate) fn details(&mut self, routing: &RoutingInfo) -> AllDetails {
         self.details.retain(|id, _| routing.nodes.contains_key(id));
         for (_, details) in self

@@ -1,8 +1,8 @@
-//! The scheduler (protocol OP1 to OP11): a pure function from the state and the facts to the next steps, and to the progress
-//! of each job.
+//! The scheduler (protocol OP1 to OP11): a pure function from the state and the facts to the next
+//! steps, and to the progress of each job.
 //!
-//! Nothing is planned ahead in the log. Each call plans all moves that are left, and begins those that the limits allow. So
-//! the plan follows nodes that fail and disks that fill up.
+//! Nothing is planned ahead in the log. Each call plans all moves that are left, and begins those
+//! that the limits allow. So the plan follows nodes that fail and disks that fill up.
 
 mod groups;
 mod moves;
@@ -41,9 +41,11 @@ const REPAIR_PERCENT: u64 = 92;
 const RECEIVES_MAX: usize = 1;
 /// How many it sends.
 const SENDS_MAX: usize = 2;
-/// Lost replicas are not restored while several nodes and more than this percentage of them are away (OP10).
+/// Lost replicas are not restored while several nodes and more than this percentage of them are
+/// away (OP10).
 const AWAY_PERCENT: usize = 25;
-/// Planning a move of a rebalance looks at every target. This bounds the product of both, to about 0.1 s.
+/// Planning a move of a rebalance looks at every target. This bounds the product of both, to about
+/// 0.1 s.
 const PLANNING_MAX: usize = 2_000_000;
 /// The most steps in one entry of the log.
 const STEPS_MAX: usize = 1000;
@@ -165,7 +167,8 @@ fn unstarted(job: Job) -> JobProgress {
     }
 }
 
-/// Whether so many nodes are away that the network is the likely cause. Then copies would only fill the other nodes (OP10).
+/// Whether so many nodes are away that the network is the likely cause. Then copies would only fill
+/// the other nodes (OP10).
 pub(crate) fn is_outage(cluster: &Cluster, facts: &Facts) -> bool {
     let routing = &cluster.routing;
     let in_use: BTreeSet<NodeId> = routing.targets.values().map(|it| it.node).collect_tree();
@@ -188,7 +191,8 @@ pub(crate) fn is_outage(cluster: &Cluster, facts: &Facts) -> bool {
         || racks.values().any(|(all, away)| *away > 1 && away == all)
 }
 
-/// For how much longer self-healing waits for a target that is in trouble. `None` if it never replaces the target as things are.
+/// For how much longer self-healing waits for a target that is in trouble. `None` if it never
+/// replaces the target as things are.
 pub(crate) fn patience(cluster: &Cluster, facts: &Facts, id: TargetId) -> Option<Duration> {
     let (target, age) = (cluster.routing.targets.get(&id)?, facts.troubled.get(&id)?);
     let chain = cluster.routing.chains.get(&target.chain)?;
@@ -331,7 +335,8 @@ impl<'a> Planner<'a> {
         is_allowed: impl Fn(NodeId) -> bool,
     ) -> Result<Shift, Obstacle> {
         let (chain, (layout, id)) = (target.chain, self.placement(target.chain));
-        // The placement lacks the targets that other members of a group are leaving, whose moves can still be undone.
+        // The placement lacks the targets that other members of a group are leaving, whose moves
+        // can still be undone.
         let others = self
             .cluster
             .related(&self.cluster.routing.chains[&chain])
@@ -362,7 +367,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Notes why a move does not advance. A job shows one reason: the first one that needs an operator, or else the first.
+    /// Notes why a move does not advance. A job shows one reason: the first one that needs an
+    /// operator, or else the first.
     fn note(&mut self, job: JobId, new: Wait) {
         let Some(progress) = self.jobs.get_mut(&job) else {
             return;
@@ -401,7 +407,8 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        // Of two jobs for one target, the operator's comes first, because it may say where the target goes.
+        // Of two jobs for one target, the operator's comes first, because it may say where the
+        // target goes.
         wanted.sort_by_key(|(class, is_heal, ..)| (*class, *is_heal));
         for (class, _, job, target) in wanted {
             self.count(job.id, self.bytes_of(target.chain));
@@ -452,7 +459,8 @@ impl<'a> Planner<'a> {
             _ => None,
         };
         let only = only.filter(|new| self.cluster.related(chain).all(|it| it.node != *new));
-        // A node has at most one target of a chain. To stay on its node, the old one has to leave first, so that is the last choice.
+        // A node has at most one target of a chain. To stay on its node, the old one has to leave
+        // first, so that is the last choice.
         let is_out = chain.state_of(target.id) == Some(PublicState::Offline)
             || chain.group().is_some() && chain.head().is_none();
         let may_stay = is_out && self.facts.has_bad_disk(target);
@@ -555,7 +563,8 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// The moves that even out the cluster. Only chains and groups in which all targets serve take part, each with one move.
+    /// The moves that even out the cluster. Only chains and groups in which all targets serve take
+    /// part, each with one move.
     fn improvements(&mut self) -> Vec<Shift> {
         let (cluster, routing) = (self.cluster, &self.cluster.routing);
         let mut free = BTreeMap::from_iter(
@@ -593,7 +602,8 @@ impl<'a> Planner<'a> {
         shifts
     }
 
-    /// Plans the moves of a rebalance, and then the rotations. Starts a rebalance if the cluster is quiet and uneven (OP11).
+    /// Plans the moves of a rebalance, and then the rotations. Starts a rebalance if the cluster is
+    /// quiet and uneven (OP11).
     fn rebalance(&mut self) {
         let cluster = self.cluster;
         let job = cluster.jobs.with_goal(Goal::Rebalance);
@@ -626,7 +636,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Restores the order of one chain at a time. It has one replica less for a moment, so nothing else may be going on (OP17).
+    /// Restores the order of one chain at a time. It has one replica less for a moment, so nothing
+    /// else may be going on (OP17).
     fn rotate(&mut self, job: &Job, disordered: Option<&Chain>) -> Result<(), Wait> {
         let (cluster, facts) = (self.cluster, self.facts);
         let targets = cluster.routing.targets.values();
@@ -670,7 +681,8 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// The space that one replica of a chain uses. A member of a group that does not serve is as large as the others.
+/// The space that one replica of a chain uses. A member of a group that does not serve is as large
+/// as the others.
 fn chain_bytes(cluster: &Cluster, facts: &Facts, chain: &Chain) -> u64 {
     let group = chain.group().filter(|_| chain.head().is_none());
     let chains = group

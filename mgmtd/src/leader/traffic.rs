@@ -1,4 +1,5 @@
-//! The traffic of all disks in the last hour, for the charts of the page (protocol OP25). A new leader begins it again.
+//! The traffic of all disks in the last hour, for the charts of the page (protocol OP25). A new
+//! leader begins it again.
 
 use std::collections::VecDeque;
 
@@ -11,8 +12,8 @@ pub(crate) const SAMPLE_SECONDS: u64 = 10;
 /// The time that the samples cover.
 pub(crate) const HISTORY_SECONDS: u64 = 3600;
 
-/// Three pairs of values: bytes per second and operations per second, each of reads and writes, and the time of an operation on the typical
-/// and on the slowest disk, in microseconds.
+/// Three pairs of values: bytes per second and operations per second, each of reads and writes, and
+/// the time of an operation on the typical and on the slowest disk, in microseconds.
 pub(crate) type Values = [[f64; 2]; 3];
 
 /// The mean of the looks at the cluster in one period.

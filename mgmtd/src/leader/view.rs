@@ -1,4 +1,5 @@
-//! What the leader shows on its admin port: the cluster as the scheduler has seen it last, and the recent events.
+//! What the leader shows on its admin port: the cluster as the scheduler has seen it last, and the
+//! recent events.
 
 use std::{fmt::Write as _, sync::Arc};
 
@@ -32,8 +33,9 @@ fn plain(text: &str) -> String {
 }
 
 impl View {
-    /// The metrics of the whole cluster, in the text format of Prometheus (protocol OP26). They are not kept in the recorder
-    /// of the process, because they must disappear when this manager stops leading, or a disk is removed.
+    /// The metrics of the whole cluster, in the text format of Prometheus (protocol OP26). They are
+    /// not kept in the recorder of the process, because they must disappear when this manager stops
+    /// leading, or a disk is removed.
     pub(crate) fn metrics(&self) -> String {
         let (mut text, overview) = (String::new(), &self.overview);
         let mut gauge = |name: &str, values| add_gauge(&mut text, name, values);

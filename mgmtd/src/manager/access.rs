@@ -38,8 +38,8 @@ const SECRET_PERIOD: Duration = Duration::from_secs(600);
 const WITHDRAWN_SECRET_PERIOD: Duration = Duration::from_secs(5);
 const _: () = assert!(exceeds(WITHDRAWN_SECRET_PERIOD, &[SECRET_ENDING]));
 const _: () = assert!(exceeds(SECRET_PERIOD, &[WITHDRAWN_SECRET_PERIOD]));
-/// How long the servers have to confirm that they do not accept a removed key any more. It is longer than a lease: a
-/// storage node that has not confirmed by then does not serve.
+/// How long the servers have to confirm that they do not accept a removed key any more. It is
+/// longer than a lease: a storage node that has not confirmed by then does not serve.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(5);
 /// How often the confirmations are counted.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
@@ -135,7 +135,8 @@ impl Manager {
             .map(|_| added)
     }
 
-    /// Checks that a manager which asks for a new member asks for itself. It has joined with an invitation.
+    /// Checks that a manager which asks for a new member asks for itself. It has joined with an
+    /// invitation.
     pub(crate) fn check_adder(
         &self,
         client: Option<&Identified>,
@@ -151,7 +152,8 @@ impl Manager {
         Err(Status::new(StatusCode::Unauthorized, message))
     }
 
-    /// Lets a manager connect that is to be added to the group. Returns false if it has joined with an invitation, or needs no key.
+    /// Lets a manager connect that is to be added to the group. Returns false if it has joined with
+    /// an invitation, or needs no key.
     pub(super) async fn admit_manager(
         &self,
         request: &AddManagerRequest,
@@ -234,7 +236,8 @@ impl Manager {
         }
     }
 
-    /// Removes an entry. Returns when no server accepts its key any more, or after `CONFIRM_PERIOD`.
+    /// Removes an entry. Returns when no server accepts its key any more, or after
+    /// `CONFIRM_PERIOD`.
     pub(crate) async fn remove_principal(
         &self,
         name: String,
@@ -244,7 +247,8 @@ impl Manager {
         self.withdraw(Action::Expel { name }, asked, deadline).await
     }
 
-    /// Replaces the grant of a client. Returns when no server uses the old one any more, or after `CONFIRM_PERIOD`.
+    /// Replaces the grant of a client. Returns when no server uses the old one any more, or after
+    /// `CONFIRM_PERIOD`.
     pub(crate) async fn set_grant(
         &self,
         request: <SetGrant as Rpc>::Request,
@@ -256,7 +260,8 @@ impl Manager {
         self.withdraw(action, asked, deadline).await
     }
 
-    /// The secret for capabilities. It is new in each term, after each `SECRET_PERIOD`, and after rights were taken away (protocol AU13).
+    /// The secret for capabilities. It is new in each term, after each `SECRET_PERIOD`, and after
+    /// rights were taken away (protocol AU13).
     pub(crate) fn secret(&self, server: PublicKey) -> Result<Secret, Status> {
         self.lead(|memory, cluster, now| secret_for(server, &mut memory.secret, cluster, now))?
     }
@@ -276,7 +281,8 @@ impl Manager {
         Ok(RemovePrincipalReply { unconfirmed })
     }
 
-    /// Waits until some servers use this version of the list, at most `CONFIRM_PERIOD`. Returns those that do not.
+    /// Waits until some servers use this version of the list, at most `CONFIRM_PERIOD`. Returns
+    /// those that do not.
     pub(super) async fn until_confirmed(
         &self,
         version: RoutingVersion,
@@ -310,7 +316,8 @@ fn listed_key(cluster: &Cluster, request: &AddManagerRequest) -> Option<PublicKe
         .then_some(key)
 }
 
-/// The servers that check the keys of their clients. Managers get the list with the log, and only the leader answers.
+/// The servers that check the keys of their clients. Managers get the list with the log, and only
+/// the leader answers.
 pub(super) fn serving(cluster: &Cluster) -> Vec<NodeId> {
     let nodes = cluster.routing.nodes.values();
     let serving = nodes.filter(|node| node.kind != NodeKind::Mgmtd);
@@ -324,8 +331,8 @@ pub(super) fn managers(cluster: &Cluster) -> Vec<NodeId> {
     managers.map(|node| node.id).collect()
 }
 
-/// Whether a server may still accept a key that was removed in this version. A storage node that has failed does not,
-/// because its lease has ended.
+/// Whether a server may still accept a key that was removed in this version. A storage node that
+/// has failed does not, because its lease has ended.
 fn may_accept(memory: &Memory, cluster: &Cluster, node: NodeId, version: RoutingVersion) -> bool {
     let entry = cluster.routing.nodes.get(&node);
     let has_stopped = entry
@@ -334,7 +341,8 @@ fn may_accept(memory: &Memory, cluster: &Cluster, node: NodeId, version: Routing
     !has_stopped && confirmed < version
 }
 
-/// The version of the list that a server has confirmed. A version that does not exist yet comes from another list, and confirms nothing.
+/// The version of the list that a server has confirmed. A version that does not exist yet comes
+/// from another list, and confirms nothing.
 fn believable(cluster: &Cluster, version: RoutingVersion) -> RoutingVersion {
     if version <= cluster.routing.version {
         version
@@ -343,7 +351,8 @@ fn believable(cluster: &Cluster, version: RoutingVersion) -> RoutingVersion {
     }
 }
 
-/// Checks the heartbeat of a server in a protected cluster. A server reports only itself, and its addresses have its key.
+/// Checks the heartbeat of a server in a protected cluster. A server reports only itself, and its
+/// addresses have its key.
 pub(crate) fn check_sender(
     client: Option<&Identified>,
     heartbeat: &Heartbeat,

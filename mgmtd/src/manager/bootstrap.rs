@@ -1,11 +1,12 @@
 //! Creates a new cluster: the task behind `penstock mgmtd --bootstrap`.
 //!
 //! 1. Every other manager in `members` must answer, and must not belong to a working cluster.
-//! 2. This manager draws the id of the cluster and stores it. Then it sends the id to the others, which store it too.
+//! 2. This manager draws the id of the cluster and stores it. Then it sends the id to the others,
+//!    which store it too.
 //! 3. Only then the log begins, with all managers as members.
 //!
-//! There is no log before the last step, so no member can have lost one. After a crash, `--bootstrap` can be repeated:
-//! it continues with the same id.
+//! There is no log before the last step, so no member can have lost one. After a crash,
+//! `--bootstrap` can be repeated: it continues with the same id.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,7 +1,9 @@
-//! Limits what the stolen key of a server can do to the managers and to other nodes (protocol AU22).
+//! Limits what the stolen key of a server can do to the managers and to other nodes
+//! (protocol AU22).
 //!
-//! The leader keeps only the reports that concern the sender. It also limits how often one server can cause an entry in
-//! the log, because each entry is synced on all managers and wakes every client.
+//! The leader keeps only the reports that concern the sender. It also limits how often one server
+//! can cause an entry in the log, because each entry is synced on all managers and wakes every
+//! client.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,9 +21,11 @@ use types::{
 
 use super::{Manager, is_registered};
 
-/// A request that would have to wait longer is refused. That does not happen to heartbeats that are sent one at a time.
+/// A request that would have to wait longer is refused. That does not happen to heartbeats that are
+/// sent one at a time.
 const WAIT_MAX: Duration = Duration::from_millis(100);
-/// The largest disk that is believed: 1 PiB. The sums over all disks of a node then cannot overflow.
+/// The largest disk that is believed: 1 PiB. The sums over all disks of a node then cannot
+/// overflow.
 const DISK_BYTES_MAX: u64 = 1 << 50;
 /// The most bytes that are kept of why a disk has failed. One reply has the reasons of all disks.
 const FAILURE_BYTES_KEPT: usize = 1024;
@@ -120,7 +124,8 @@ fn check_printable(heartbeat: &Heartbeat) -> Result<(), Status> {
     Ok(())
 }
 
-/// Keeps one report for each target that the node can know about, and only possible values for its disks.
+/// Keeps one report for each target that the node can know about, and only possible values for its
+/// disks.
 fn confine(heartbeat: &mut Heartbeat, routing: &RoutingInfo) {
     let node = heartbeat.node;
     let is_own = |id: TargetId| {
@@ -139,7 +144,8 @@ fn confine(heartbeat: &mut Heartbeat, routing: &RoutingInfo) {
     keep(&mut heartbeat.cut_off, |target| *target, shares_chain);
     for disk in &mut heartbeat.disks {
         disk.capacity_bytes = disk.capacity_bytes.min(DISK_BYTES_MAX);
-        // Otherwise one node could use up the free space of all others, and clients would refuse to write.
+        // Otherwise one node could use up the free space of all others, and clients would refuse to
+        // write.
         disk.used_bytes = disk.used_bytes.min(disk.capacity_bytes);
         if let Some(failure) = &mut disk.failure {
             let start = failure.char_indices();

@@ -1,7 +1,8 @@
-//! Compares the maps of storage nodes with that of the leader, and stops a leader that is behind (protocol RM2).
+//! Compares the maps of storage nodes with that of the leader, and stops a leader that is behind
+//! (protocol RM2).
 //!
-//! Only what a node says before its map was accepted in this term can stop the leader. Later it has only maps of this leader, so a stolen key
-//! gains nothing by claiming another one (AU22).
+//! Only what a node says before its map was accepted in this term can stop the leader. Later it has
+//! only maps of this leader, so a stolen key gains nothing by claiming another one (AU22).
 
 use std::sync::Arc;
 
@@ -66,7 +67,8 @@ fn behind(cluster: &Cluster, node: NodeId, theirs: RoutingVersion) -> Behind {
 }
 
 impl Memory {
-    /// Looks at the version in the first heartbeat of a server, which can arrive before its request for the map.
+    /// Looks at the version in the first heartbeat of a server, which can arrive before its request
+    /// for the map.
     pub(super) fn compare_first(&mut self, cluster: &Cluster, heartbeat: &Heartbeat) {
         let (node, theirs) = (heartbeat.node, heartbeat.routing_version);
         if theirs > cluster.routing.version && !self.leases.heard().has_heard(node) {
@@ -74,7 +76,8 @@ impl Memory {
         }
     }
 
-    /// Refuses the heartbeat of a storage node while this leader is behind. Other servers need no lease.
+    /// Refuses the heartbeat of a storage node while this leader is behind. Other servers need no
+    /// lease.
     pub(super) fn check_current(&self, kind: NodeKind) -> Result<(), Status> {
         let behind = self.behind.filter(|_| kind == NodeKind::Storage);
         behind.map_or(Ok(()), |behind| Err(behind.refusal()))

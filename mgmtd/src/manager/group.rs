@@ -1,8 +1,8 @@
 //! Shows the manager group to operators, and adds and removes members, one at a time.
 //!
-//! The address of a member is the one in the configuration of this process, or else the one in the group's log.
-//! Whenever a member is added, the present addresses of all members are written to the log, so that the new one finds
-//! them.
+//! The address of a member is the one in the configuration of this process, or else the one in the
+//! group's log. Whenever a member is added, the present addresses of all members are written to the
+//! log, so that the new one finds them.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
@@ -106,7 +106,8 @@ impl Manager {
         }
     }
 
-    /// Adds a manager. Returns once it has a vote. Succeeds if an earlier attempt has added it with the same address.
+    /// Adds a manager. Returns once it has a vote. Succeeds if an earlier attempt has added it with
+    /// the same address.
     pub(crate) async fn add_manager(
         &self,
         request: AddManagerRequest,
@@ -147,8 +148,8 @@ impl Manager {
         self.member.add_voter(id, deadline).await
     }
 
-    /// Removes a manager. Returns once the group continues without it, and the other managers have confirmed that they do not
-    /// accept its key any more.
+    /// Removes a manager. Returns once the group continues without it, and the other managers have
+    /// confirmed that they do not accept its key any more.
     pub(crate) async fn remove_manager(
         &self,
         request: RemoveManagerRequest,
@@ -170,8 +171,8 @@ impl Manager {
         if votes {
             self.member.remove_voter(id, deadline).await?;
         }
-        // A member first learns that it has no vote any more, and is removed from the group afterwards. Otherwise it
-        // would start elections.
+        // A member first learns that it has no vote any more, and is removed from the group
+        // afterwards. Otherwise it would start elections.
         if id == self.member.id() {
             // The caller asks the next leader, which can wait for the confirmations.
             return Err(not_leader(None));
@@ -203,8 +204,8 @@ impl Manager {
         self.removed.load(Ordering::Relaxed)
     }
 
-    /// Checks that a new member does not belong to another cluster. Its log would contradict ours, and the changes of
-    /// its entries would stay in its state.
+    /// Checks that a new member does not belong to another cluster. Its log would contradict ours,
+    /// and the changes of its entries would stay in its state.
     async fn check_its_cluster(
         &self,
         request: &AddManagerRequest,
@@ -226,8 +227,9 @@ impl Manager {
         }
     }
 
-    /// Makes a manager without a log a member of this cluster. The group has agreed before to treat it as a new one, so
-    /// no member relies on promises that it may have made under this id and lost.
+    /// Makes a manager without a log a member of this cluster. The group has agreed before to treat
+    /// it as a new one, so no member relies on promises that it may have made under this id and
+    /// lost.
     async fn enlist(&self, request: &AddManagerRequest, deadline: Instant) -> Result<(), Status> {
         let theirs = self.ask_new(request, deadline).await?;
         if theirs.cluster.is_some() {
@@ -240,8 +242,8 @@ impl Manager {
             );
             return Err(Status::new(StatusCode::Conflict, message));
         }
-        // Checked after its answer: if another attempt has given it a vote since then, this start of the manager had no
-        // vote that it could have lost.
+        // Checked after its answer: if another attempt has given it a vote since then, this start
+        // of the manager had no vote that it could have lost.
         let (id, address) = (request.id, request.address.clone());
         let learns = self.member.members().learners.contains_key(&id);
         let cluster = self.lead(|_, cluster, _| cluster.routing.cluster.filter(|_| learns))?;
@@ -262,8 +264,8 @@ impl Manager {
             .map_err(|status| not_reached(request, &status))
     }
 
-    /// Checks whether a member has lost its data directory since it was added. If it does not answer, the group's view
-    /// of it is taken as right.
+    /// Checks whether a member has lost its data directory since it was added. If it does not
+    /// answer, the group's view of it is taken as right.
     async fn check_member(
         &self,
         request: &AddManagerRequest,
@@ -291,12 +293,13 @@ impl Manager {
         };
         let until = deadline.min(self.env.now() + REACH_TIME);
         let theirs = reach(&self.env, &*self.peers, &peer, until).await;
-        // Its own status is not returned: the caller would take it for a status of this manager, and ask another one.
+        // Its own status is not returned: the caller would take it for a status of this manager,
+        // and ask another one.
         theirs.map_err(|status| not_reached(request, &status))
     }
 
-    /// Checks that the remaining members would have a majority. They are asked, because the map shows a dead member as
-    /// alive for some seconds. Returns those that do not answer.
+    /// Checks that the remaining members would have a majority. They are asked, because the map
+    /// shows a dead member as alive for some seconds. Returns those that do not answer.
     async fn check_rest(
         &self,
         members: &Members,

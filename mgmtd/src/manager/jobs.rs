@@ -1,4 +1,5 @@
-//! Answers the requests about jobs and health, and runs the scheduler for the leader (protocol section 16).
+//! Answers the requests about jobs and health, and runs the scheduler for the leader (protocol
+//! section 16).
 
 use std::{sync::Arc, time::Duration};
 
@@ -162,7 +163,8 @@ impl Manager {
         }
     }
 
-    /// Runs the scheduler, and updates the view. Returns the steps to take, and the version that they are for. Blocks.
+    /// Runs the scheduler, and updates the view. Returns the steps to take, and the version that
+    /// they are for. Blocks.
     fn plan_steps(&self) -> Result<(RoutingVersion, Vec<Step>), Status> {
         let (cluster, facts) = self.facts()?;
         let schedule::Schedule {
@@ -197,8 +199,9 @@ impl Manager {
     }
 }
 
-/// Refuses to remove the last metadata server: it would lose its key, and with the embedded store it has the only copy of the namespace.
-/// This is not checked when the entry is applied, because existing logs may have such a removal.
+/// Refuses to remove the last metadata server: it would lose its key, and with the embedded store
+/// it has the only copy of the namespace. This is not checked when the entry is applied, because
+/// existing logs may have such a removal.
 fn check_not_last_meta(cluster: &Cluster, id: NodeId) -> Result<(), Status> {
     let servers = cluster
         .routing

@@ -1,10 +1,10 @@
-//! The decision loop of the leader. When there is news, or when a lease expires, it computes what follows from all that
-//! is known, and puts the result into the log as one entry.
+//! The decision loop of the leader. When there is news, or when a lease expires, it computes what
+//! follows from all that is known, and puts the result into the log as one entry.
 //!
-//! There is one decision at a time. A node that is declared failed gets no lease until the entry is applied, and the
-//! next decision sees the state after that entry. If it is unknown whether an entry has reached the log, the decision
-//! is made again. The entries of one term are applied in order: once a later entry is applied, the earlier one is
-//! applied too or never will be.
+//! There is one decision at a time. A node that is declared failed gets no lease until the entry is
+//! applied, and the next decision sees the state after that entry. If it is unknown whether an
+//! entry has reached the log, the decision is made again. The entries of one term are applied in
+//! order: once a later entry is applied, the earlier one is applied too or never will be.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +23,8 @@ use crate::{
 const PROPOSAL_MAX: Duration = Duration::from_secs(2);
 /// The pause after a proposal that failed.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Every node copies and stores each new map. So the leader pauses after a decision, for this long for each node,
+/// Every node copies and stores each new map. So the leader pauses after a decision, for this long
+/// for each node,
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 /// and for this long at most. What happens meanwhile shares the next entry.
 const PAUSE_MAX: Duration = ROUND_INTERVAL;
@@ -79,7 +80,8 @@ pub(crate) async fn keep(
     }
 }
 
-/// The chains are looked at without the leader's lock, and on a thread for blocking work (protocol M10).
+/// The chains are looked at without the leader's lock, and on a thread for blocking work
+/// (protocol M10).
 async fn plan(env: &Env, manager: &Manager) -> Result<Plan, Status> {
     let (term, cluster, mut round) = manager.lead_if_current(|memory, cluster, now| {
         memory.leases.note_round(now);

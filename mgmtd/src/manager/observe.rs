@@ -1,4 +1,5 @@
-//! Answers the requests about what happens in the cluster: the details of servers, the load of clients, and events (protocol OP31, OP32).
+//! Answers the requests about what happens in the cluster: the details of servers, the load of
+//! clients, and events (protocol OP31, OP32).
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +17,8 @@ use types::{
 use super::Manager;
 use crate::leader::{facts::Facts, top, view::View};
 
-/// Clients report more often for this long after an operator has asked for the load. That is longer than the time between their reports.
+/// Clients report more often for this long after an operator has asked for the load. That is longer
+/// than the time between their reports.
 const WATCHED: Duration = Duration::from_secs(12);
 /// The numbers of clients and of events on the page.
 const SHOWN: (usize, usize) = (10, 50);

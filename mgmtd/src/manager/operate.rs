@@ -1,5 +1,5 @@
-//! The actions of operators. What only the leader's memory can tell is checked here, and the rest when the entry is
-//! applied (`action`).
+//! The actions of operators. What only the leader's memory can tell is checked here, and the rest
+//! when the entry is applied (`action`).
 
 use common::env::Instant;
 use types::{
@@ -139,8 +139,8 @@ impl Manager {
         self.lead(|_, _, _| ())?;
         tracing::debug!(?action, "action of an operator");
         let command = Command::Act { action, asked };
-        // Tried on a copy of the state first, so that a wrong action, or one that is too long for an entry, does not
-        // get into the log.
+        // Tried on a copy of the state first, so that a wrong action, or one that is too long for
+        // an entry, does not get into the log.
         apply::apply(&mut Cluster::clone(&self.cluster()), &command).accepted()?;
         match self.propose(command, deadline).await? {
             Outcome::Acted(acted) => {
@@ -152,15 +152,16 @@ impl Manager {
     }
 }
 
-/// The error for a request whose id was used before for another kind of request. That is a bug of the caller.
+/// The error for a request whose id was used before for another kind of request. That is a bug of
+/// the caller.
 pub(super) fn unexpected(result: &impl std::fmt::Debug) -> Status {
     let message =
         format!("the id of this request was used before, for a request with the result {result:?}");
     Status::new(StatusCode::InvalidArgument, message)
 }
 
-/// Checks that the node has reported the disk, and that the disk is in service: otherwise it could never hold the
-/// target.
+/// Checks that the node has reported the disk, and that the disk is in service: otherwise it could
+/// never hold the target.
 fn check_disk(memory: &Memory, request: &AddTargetRequest) -> Result<(), Status> {
     let (node, disk) = (request.node, request.disk);
     let disks = memory.leases.heard().disks_of(node);
@@ -185,8 +186,8 @@ fn check_disk(memory: &Memory, request: &AddTargetRequest) -> Result<(), Status>
     }
 }
 
-/// Checks that this leader has heard from all storage nodes. Before that, it does not know which targets are about to
-/// return.
+/// Checks that this leader has heard from all storage nodes. Before that, it does not know which
+/// targets are about to return.
 fn check_settled(memory: &Memory, cluster: &Cluster) -> Result<(), Status> {
     if memory.leases.has_settled(cluster) {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Changes what applies to all connections of a cluster, for operators, and lists the keys that the servers of an open
-//! cluster make (protocol AU16, AU19).
+//! Changes what applies to all connections of a cluster, for operators, and lists the keys that the
+//! servers of an open cluster make (protocol AU16, AU19).
 
 use std::collections::BTreeMap;
 
@@ -54,8 +54,8 @@ impl Manager {
             .map(drop)
     }
 
-    /// Makes the cluster protected or open. `has_key` says whether the caller has shown a listed key. Returns the servers
-    /// that have not confirmed the change in time.
+    /// Makes the cluster protected or open. `has_key` says whether the caller has shown a listed
+    /// key. Returns the servers that have not confirmed the change in time.
     pub(crate) async fn set_admission(
         &self,
         SetAdmissionRequest { admission, force }: SetAdmissionRequest,
@@ -87,8 +87,8 @@ impl Manager {
         self.decide(action, all_servers, asked, deadline).await
     }
 
-    /// Refuses to protect the cluster while a manager may not know that all managers have keys. That manager would accept
-    /// strangers at its next start, and they could use its vote.
+    /// Refuses to protect the cluster while a manager may not know that all managers have keys.
+    /// That manager would accept strangers at its next start, and they could use its vote.
     async fn check_managers(&self, deadline: Instant) -> Result<(), Status> {
         let version = self.cluster().access.version;
         let behind = self.until_confirmed(version, managers, deadline).await?;
@@ -134,14 +134,16 @@ impl Manager {
         Ok(keyless)
     }
 
-    /// Handles the key in the address of a heartbeat. After a failure, the next heartbeat tries again.
+    /// Handles the key in the address of a heartbeat. After a failure, the next heartbeat tries
+    /// again.
     pub(super) async fn note_key(&self, heartbeat: &Heartbeat, deadline: Instant) {
         if let Err(status) = self.list_key(heartbeat, deadline).await {
             tracing::debug!(node = %heartbeat.node, %status, "the key of a server is not noted yet");
         }
     }
 
-    /// Removes the key that this one replaces. In an open cluster, puts the key of a server on the list, and that of a manager also into its address in the group.
+    /// Removes the key that this one replaces. In an open cluster, puts the key of a server on the
+    /// list, and that of a manager also into its address in the group.
     async fn list_key(&self, heartbeat: &Heartbeat, deadline: Instant) -> Result<(), Status> {
         let (cluster, node) = (self.cluster(), heartbeat.node);
         let address = heartbeat.addresses.first().map_or("", String::as_str);

@@ -1,6 +1,7 @@
 //! Adds an admin for an operator who has lost the only key (protocol AU10).
 //!
-//! The key of a manager is the authority. That gives it no new power, because it can write to the log of the group anyway.
+//! The key of a manager is the authority. That gives it no new power, because it can write to the
+//! log of the group anyway.
 
 use common::env::Instant;
 use net::protection::Identified;
@@ -22,7 +23,8 @@ impl Manager {
         asked: Asked,
         deadline: Instant,
     ) -> Result<Principal, Status> {
-        // Managers of the configuration can connect for a while, also if they were removed (`access_list`).
+        // Managers of the configuration can connect for a while, also if they were removed
+        // (`access_list`).
         let is_listed = self.lead(|_, cluster, _| {
             let entry = client.and_then(|client| cluster.access.principals.get(&client.key));
             entry.is_some_and(|entry| entry.role == Role::Mgmtd)

@@ -1,4 +1,5 @@
-//! The requests with which a server replaces its key (protocol AU5). Its next heartbeat does the rest.
+//! The requests with which a server replaces its key (protocol AU5). Its next heartbeat does the
+//! rest.
 
 use common::env::Instant;
 use types::{
@@ -23,8 +24,9 @@ impl Manager {
         }
     }
 
-    /// Lists the next key of the server that has shown the key `old`. Returns when the other servers accept it. A server
-    /// that does not confirm this in time is not waited for: it accepts the key when it reaches a manager.
+    /// Lists the next key of the server that has shown the key `old`. Returns when the other
+    /// servers accept it. A server that does not confirm this in time is not waited for: it accepts
+    /// the key when it reaches a manager.
     pub(crate) async fn announce_key(
         &self,
         old: Option<PublicKey>,

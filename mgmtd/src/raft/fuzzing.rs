@@ -16,8 +16,8 @@ use crate::state::{cluster::Cluster, command::Command};
 /// The number of kinds of messages.
 pub const RAFT_MESSAGES: usize = 7;
 
-/// Decodes a body as one kind of message, and checks it like a member does. The decoded message takes no more memory
-/// than the body justifies.
+/// Decodes a body as one kind of message, and checks it like a member does. The decoded message
+/// takes no more memory than the body justifies.
 pub fn read_raft(which: usize, body: &[u8]) {
     match which % RAFT_MESSAGES {
         0 => {

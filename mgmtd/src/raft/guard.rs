@@ -1,6 +1,7 @@
-//! Checks the messages of other members. openraft trusts its peers: it asserts what correct members never violate, and
-//! a failed assertion stops the Raft member of this process. So every message is checked before openraft gets it. A
-//! message that no correct member sends is refused with the reason. All functions are pure.
+//! Checks the messages of other members. openraft trusts its peers: it asserts what correct members
+//! never violate, and a failed assertion stops the Raft member of this process. So every message is
+//! checked before openraft gets it. A message that no correct member sends is refused with the
+//! reason. All functions are pure.
 //!
 //! A member that lies consistently cannot be detected.
 
@@ -15,8 +16,8 @@ use types::status::{Status, StatusCode};
 
 use super::TypeConfig;
 
-/// The most terms that another member can be ahead. A term rises by one with each election, so this is more than a
-/// century with an election every second.
+/// The most terms that another member can be ahead. A term rises by one with each election, so this
+/// is more than a century with an election every second.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 /// The greatest index of an entry. No log gets this long, and higher indexes cannot overflow.
 const INDEX_MAX: u64 = 1 << 60;
@@ -31,8 +32,8 @@ pub(super) struct Known {
     pub(super) vote: Vote<u64>,
     /// The last entry that this member knows to be committed. No correct leader replaces it.
     pub(super) committed: Option<Id>,
-    /// The last but one entry with the members of the group. It was committed before the next one was written, even if
-    /// this member has not learned that.
+    /// The last but one entry with the members of the group. It was committed before the next one
+    /// was written, even if this member has not learned that.
     pub(super) configured: Option<Id>,
     /// The entry up to which the log here equals that of the sender, which only appends to it.
     pub(super) accepted: Option<Id>,
@@ -62,7 +63,8 @@ impl Known {
         check_id(request.last_log_id.as_ref(), &request.vote)
     }
 
-    /// Checks the entries of a leader. `stored` returns the id of the entry at an index of the log here.
+    /// Checks the entries of a leader. `stored` returns the id of the entry at an index of the log
+    /// here.
     ///
     /// # Errors
     /// Malformed, for a message that no correct leader sends.
@@ -94,7 +96,8 @@ impl Known {
         self.check_commit(request, last, stored)
     }
 
-    /// Checks that the leader's commit index belongs to the same history as the entries that it sends.
+    /// Checks that the leader's commit index belongs to the same history as the entries that it
+    /// sends.
     fn check_commit(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -164,8 +167,8 @@ impl Known {
         };
         check_id(Some(&last), &request.vote)?;
         self.check_final(Some(&last), stored)?;
-        // openraft would remove all entries that it does not know to be committed, and with them the members of the
-        // group.
+        // openraft would remove all entries that it does not know to be committed, and with them
+        // the members of the group.
         let replaces = stored(last.index).is_some_and(|here| here != last);
         holds(
             !replaces || self.configured <= self.committed,
@@ -179,8 +182,8 @@ impl Known {
         check_members(membership.membership())
     }
 
-    /// Returns whether the message is from a former leader. openraft answers it with the newer vote and ignores the
-    /// rest.
+    /// Returns whether the message is from a former leader. openraft answers it with the newer vote
+    /// and ignores the rest.
     fn is_outvoted(&self, vote: &Vote<u64>) -> bool {
         *vote < self.vote
     }
@@ -194,8 +197,9 @@ impl Known {
         holds(vote.committed, "a leader's message without being elected")
     }
 
-    /// Checks the id and the term of the sender. Whether the sender belongs to the group cannot be checked: the entry
-    /// that adds it may not have arrived here yet, and a removed leader still has to send the entry that removes it.
+    /// Checks the id and the term of the sender. Whether the sender belongs to the group cannot be
+    /// checked: the entry that adds it may not have arrived here yet, and a removed leader still
+    /// has to send the entry that removes it.
     fn check_sender(&self, vote: &Vote<u64>) -> Result<(), Status> {
         let sender = vote.leader_id.node_id;
         holds(sender != self.own, "a message with the id of this member")?;
@@ -211,8 +215,8 @@ fn is_id(member: u64) -> bool {
     u32::try_from(member).is_ok()
 }
 
-/// Checks the members of a group. There are two sets of voters while the group changes, and one otherwise. openraft
-/// expects an address for each voter.
+/// Checks the members of a group. There are two sets of voters while the group changes, and one
+/// otherwise. openraft expects an address for each voter.
 fn check_members(membership: &Membership<u64, Node>) -> Result<(), Status> {
     let sets = membership.get_joint_config();
     let has_votes = !sets.is_empty() && sets.iter().all(|set| !set.is_empty());
@@ -234,8 +238,9 @@ fn check_term(vote: &Vote<u64>, known: &Vote<u64>) -> Result<(), Status> {
     )
 }
 
-/// Checks the vote in a reply. `asked` is the vote in the request. The reply cannot contain a vote for the asker in a
-/// later term than it has asked for: the asker would believe that it is a candidate, or even a leader.
+/// Checks the vote in a reply. `asked` is the vote in the request. The reply cannot contain a vote
+/// for the asker in a later term than it has asked for: the asker would believe that it is a
+/// candidate, or even a leader.
 fn check_vote_in_reply(vote: &Vote<u64>, asked: &Vote<u64>) -> Result<(), Status> {
     check_term(vote, asked)?;
     let for_asker = vote.leader_id.node_id == asked.leader_id.node_id;

@@ -1,5 +1,5 @@
-//! Sends a member messages and replies that no correct member sends. Its Raft member continues, and its state does not
-//! change.
+//! Sends a member messages and replies that no correct member sends. Its Raft member continues, and
+//! its state does not change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

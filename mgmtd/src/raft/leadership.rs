@@ -1,14 +1,14 @@
 //! Knows whether it is certain that this member leads.
 //!
-//! A leader that is cut off from the others does not learn that another one was elected. So it asks a majority for
-//! confirmation again and again. It leads only while the *start* of the last confirmed question is more recent than a
-//! bound. The bound is at most the margin of leases.
+//! A leader that is cut off from the others does not learn that another one was elected. So it asks
+//! a majority for confirmation again and again. It leads only while the *start* of the last
+//! confirmed question is more recent than a bound. The bound is at most the margin of leases.
 //!
-//! Why this is safe: let `q` be the time when a question began that a majority confirmed. No other leader had been
-//! elected at `q`, because one of the members that elected it would also be in our majority, and would not have
-//! confirmed. This member grants leases only before `q + bound`, so each of them ends before `q + margin + lease`. A
-//! new leader begins after `q`, and changes no chain for lease + margin unless all alive nodes have reported to it
-//! (protocol M6).
+//! Why this is safe: let `q` be the time when a question began that a majority confirmed. No other
+//! leader had been elected at `q`, because one of the members that elected it would also be in our
+//! majority, and would not have confirmed. This member grants leases only before `q + bound`, so
+//! each of them ends before `q + margin + lease`. A new leader begins after `q`, and changes no
+//! chain for lease + margin unless all alive nodes have reported to it (protocol M6).
 
 use std::{sync::Arc, time::Duration};
 
@@ -56,7 +56,8 @@ impl Leadership {
         (now < confirmed.asked + self.bound).then_some(confirmed.term)
     }
 
-    /// Subscribes to changes of the term. The term that is seen here may have expired: `at` decides.
+    /// Subscribes to changes of the term. The term that is seen here may have expired: `at`
+    /// decides.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Term>> {
         self.term.subscribe()
     }

@@ -5,10 +5,11 @@
 //! record  = u32 length | u32 crc32c(body) | u32 crc32c(the 8 bytes before) | body (`length` bytes)
 //! ```
 //!
-//! One append writes one record and syncs the file, so a crash can only tear the last record. When the file is opened,
-//! a broken record that is followed by a valid one means damage, and the file is refused. A broken record at the end
-//! was never acknowledged and is cut off. The whole file is replaced by a rename. After the first failed write or sync
-//! nothing is written any more, because the content of the disk is unknown then.
+//! One append writes one record and syncs the file, so a crash can only tear the last record. When
+//! the file is opened, a broken record that is followed by a valid one means damage, and the file
+//! is refused. A broken record at the end was never acknowledged and is cut off. The whole file is
+//! replaced by a rename. After the first failed write or sync nothing is written any more, because
+//! the content of the disk is unknown then.
 
 use std::{
     fs::{self, File, OpenOptions},

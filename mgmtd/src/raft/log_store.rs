@@ -1,12 +1,13 @@
-//! The log of a member: its vote, its entries, up to where entries were purged, and up to where they are known to be
-//! committed.
+//! The log of a member: its vote, its entries, up to where entries were purged, and up to where
+//! they are known to be committed.
 //!
-//! All of it is in memory, and in a file (`log_file`) from which it is read at the start. A purge after each snapshot
-//! keeps both small. Reads cannot fail while the manager runs, and a file that cannot be read completely prevents the
-//! start.
+//! All of it is in memory, and in a file (`log_file`) from which it is read at the start. A purge
+//! after each snapshot keeps both small. Reads cannot fail while the manager runs, and a file that
+//! cannot be read completely prevents the start.
 //!
-//! Invariants: the entries are contiguous and directly follow the purged ones. The file is synced before the memory
-//! changes and before openraft is told. Only `committed` may be older on disk: it just saves work at the start, except after the removal of a manager.
+//! Invariants: the entries are contiguous and directly follow the purged ones. The file is synced
+//! before the memory changes and before openraft is told. Only `committed` may be older on disk: it
+//! just saves work at the start, except after the removal of a manager.
 
 use std::{collections::BTreeMap, fmt::Debug, io, ops::RangeBounds, path::Path, sync::Arc};
 
@@ -229,7 +230,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         &mut self,
         committed: Option<LogId<u64>>,
     ) -> Result<(), StorageError<u64>> {
-        // A manager that forgot this after it has confirmed it would accept the removed key at its next start (protocol AU4).
+        // A manager that forgot this after it has confirmed it would accept the removed key at its
+        // next start (protocol AU4).
         let removes_key = {
             let memory = self.memory.lock();
             let first = memory.committed.map_or(0, |before| before.index + 1);

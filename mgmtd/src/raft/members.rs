@@ -1,9 +1,10 @@
 //! Changes the members of the group, one at a time, by entries of the log.
 //!
-//! A new member first copies the log without a vote (openraft calls it a learner), so that the group never depends on a
-//! member whose log is incomplete. Then the votes change in two entries. The first of them needs a majority of the old
-//! group and of the new one. A change continues if its caller gives up: an unfinished change would need both majorities
-//! permanently. If the leader dies during a change, a repeated request finishes it.
+//! A new member first copies the log without a vote (openraft calls it a learner), so that the
+//! group never depends on a member whose log is incomplete. Then the votes change in two entries.
+//! The first of them needs a majority of the old group and of the new one. A change continues if
+//! its caller gives up: an unfinished change would need both majorities permanently. If the leader
+//! dies during a change, a repeated request finishes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,8 +96,8 @@ impl RaftMember {
         self.change(ChangeMembers::SetNodes(nodes), deadline).await
     }
 
-    /// Makes a member copy the log, without a vote. Returns once that is agreed on, as are all changes of the group
-    /// before it.
+    /// Makes a member copy the log, without a vote. Returns once that is agreed on, as are all
+    /// changes of the group before it.
     ///
     /// # Errors
     /// As `propose`; Conflict while there is another change.
@@ -130,7 +131,8 @@ impl RaftMember {
         deadline: Instant,
     ) -> Result<(), Status> {
         let raw = u64::from(id.0);
-        // openraft's own wait treats a member without any entries as nearly complete if the log is short.
+        // openraft's own wait treats a member without any entries as nearly complete if the log is
+        // short.
         let has_copied = |metrics: &RaftMetrics<u64, BasicNode>| {
             let copied = metrics.replication.as_ref().map(|all| all.get(&raw));
             // This member does not lead any more. The next step returns that error.
@@ -154,8 +156,8 @@ impl RaftMember {
         self.change(ChangeMembers::AddVoterIds(ids), deadline).await
     }
 
-    /// Takes the vote of a member. Another member continues to copy the log until `remove_learner`. If it is this
-    /// member, it leaves the group.
+    /// Takes the vote of a member. Another member continues to copy the log until `remove_learner`.
+    /// If it is this member, it leaves the group.
     ///
     /// # Errors
     /// As `propose`; Conflict while there is another change.

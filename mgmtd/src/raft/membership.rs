@@ -1,11 +1,12 @@
 //! The cluster that this manager belongs to. Only a manager that belongs to a cluster may vote.
 //!
-//! A manager that has lost its data directory must not vote: committed entries could be lost. A vote counts only
-//! because the voter keeps its promises, which are on its disk: which leader it has voted for in a term, and which
-//! entries it has stored. The file `CLUSTER` in the data directory shows that the promises are there. It is written
-//! when the manager becomes a member, before its first vote, and it is lost together with the log. A manager without
-//! the file refuses every message of the other members. Only `enlist` and `bootstrap` write it: `enlist` is called by
-//! the other members after they have agreed to treat this manager as a new one.
+//! A manager that has lost its data directory must not vote: committed entries could be lost. A
+//! vote counts only because the voter keeps its promises, which are on its disk: which leader it
+//! has voted for in a term, and which entries it has stored. The file `CLUSTER` in the data
+//! directory shows that the promises are there. It is written when the manager becomes a member,
+//! before its first vote, and it is lost together with the log. A manager without the file refuses
+//! every message of the other members. Only `enlist` and `bootstrap` write it: `enlist` is called
+//! by the other members after they have agreed to treat this manager as a new one.
 
 use std::{
     path::{Path, PathBuf},
@@ -23,8 +24,8 @@ use types::{
     status::{Status, StatusCode},
 };
 
-/// The bytes of the receiver's id, which comes first in a message between members. Without it, two members that are
-/// configured with the same address would count as two votes.
+/// The bytes of the receiver's id, which comes first in a message between members. Without it, two
+/// members that are configured with the same address would count as two votes.
 const RECEIVER_BYTES: usize = 4;
 /// The bytes of the cluster's id, which follows.
 const CLUSTER_BYTES: usize = 16;
@@ -138,8 +139,8 @@ impl Membership {
     /// Makes this manager belong to a cluster whose members have agreed to treat it as a new one.
     ///
     /// # Errors
-    /// Conflict when the request is for another manager or for an earlier start of this one, or when this one belongs
-    /// to another cluster.
+    /// Conflict when the request is for another manager or for an earlier start of this one, or
+    /// when this one belongs to another cluster.
     pub(crate) async fn enlist(&self, request: EnlistManagerRequest) -> Result<(), Status> {
         let conflict = |message: String| Status::new(StatusCode::Conflict, message);
         if request.id != self.id {
@@ -159,7 +160,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Checks that a caller belongs to the same cluster. A caller that does not know its cluster yet is accepted.
+    /// Checks that a caller belongs to the same cluster. A caller that does not know its cluster
+    /// yet is accepted.
     ///
     /// # Errors
     /// Conflict, with both ids.
@@ -188,8 +190,8 @@ impl Membership {
     /// Checks the ids before a message from another member, and returns its body.
     ///
     /// # Errors
-    /// Malformed; InvalidArgument for a message to another member; NotReady when this manager has no vote; Conflict for
-    /// a message from another cluster.
+    /// Malformed; InvalidArgument for a message to another member; NotReady when this manager has
+    /// no vote; Conflict for a message from another cluster.
     pub(crate) fn unseal<'a>(&self, message: &'a [u8]) -> Result<&'a [u8], Status> {
         let parts = message.split_first_chunk::<RECEIVER_BYTES>();
         let parts =

@@ -1,5 +1,5 @@
-//! Messages between the members. openraft's messages are sent as postcard bytes in the body of a request, over an
-//! implementation of `Peers`: `net` in a process, and a map of members in tests.
+//! Messages between the members. openraft's messages are sent as postcard bytes in the body of a
+//! request, over an implementation of `Peers`: `net` in a process, and a map of members in tests.
 
 use std::{
     collections::BTreeMap, future::poll_fn, io::Cursor, pin::pin, sync::Arc, task::Poll,
@@ -39,8 +39,8 @@ use super::{
     snapshot_store, state_machine,
 };
 
-/// The pause before a member that could not be reached is tried again. It is short, so that the member gets the log as
-/// soon as it is back.
+/// The pause before a member that could not be reached is tried again. It is short, so that the
+/// member gets the log as soon as it is back.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The kinds of openraft's messages.
@@ -107,8 +107,8 @@ impl Network {
         }
     }
 
-    /// Forgets what a member has confirmed. A member that is added starts with an empty log, whatever an earlier one
-    /// with its id had.
+    /// Forgets what a member has confirmed. A member that is added starts with an empty log,
+    /// whatever an earlier one with its id had.
     pub(super) fn forget(&self, member: u64) {
         self.confirmed.0.lock().remove(&member);
     }
@@ -184,9 +184,9 @@ impl Client {
 /// A vote, and the last entry that was confirmed under it.
 type UpTo = (Vote<u64>, Option<LogId<u64>>);
 
-/// The last entry that each member has confirmed to this leader. If a member then denies it, because it lies or has
-/// lost its disk, it gets no more messages from this leader: openraft would fail an assertion. The next leader starts
-/// with it from the beginning.
+/// The last entry that each member has confirmed to this leader. If a member then denies it,
+/// because it lies or has lost its disk, it gets no more messages from this leader: openraft would
+/// fail an assertion. The next leader starts with it from the beginning.
 #[derive(Clone, Default)]
 struct Confirmed(Arc<Mutex<BTreeMap<u64, UpTo>>>);
 
@@ -281,13 +281,14 @@ impl RaftNetwork<TypeConfig> for Client {
 /// The largest snapshot. A map of a hundred thousand targets takes a tenth of it.
 const SNAPSHOT_BYTES_MAX: usize = 128 << 20;
 
-/// Answers the messages of the other members. Messages that no correct member sends are refused (`guard`).
+/// Answers the messages of the other members. Messages that no correct member sends are refused
+/// (`guard`).
 pub(super) struct Inbox {
     own: u64,
     raft: Raft<TypeConfig>,
     log: LogStore,
-    /// Locked from the check of a message until openraft has the message, because the next one is checked against its
-    /// effect.
+    /// Locked from the check of a message until openraft has the message, because the next one is
+    /// checked against its effect.
     received: tokio::sync::Mutex<Received>,
 }
 
@@ -357,8 +358,8 @@ impl Inbox {
         Ok(codec::encode_body(&reply.map_err(stopped)?))
     }
 
-    /// openraft would write a part at any offset. Here the parts must arrive in order, and the snapshot is decoded
-    /// before it replaces anything.
+    /// openraft would write a part at any offset. Here the parts must arrive in order, and the
+    /// snapshot is decoded before it replaces anything.
     async fn snapshot(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
         let request: InstallSnapshotRequest<TypeConfig> = decode(body)?;
         let mut received = self.received.lock().await;
@@ -384,7 +385,8 @@ impl Inbox {
             snapshot: Box::new(Cursor::new(complete.bytes)),
         };
         let mut installing = pin!(self.raft.install_full_snapshot(vote, snapshot));
-        // The first poll passes the snapshot to openraft. The leader's heartbeats must not wait until it is installed.
+        // The first poll passes the snapshot to openraft. The leader's heartbeats must not wait
+        // until it is installed.
         let begun = poll_fn(|context| Poll::Ready(installing.as_mut().poll(context))).await;
         drop(received);
         let installed = match begun {
@@ -395,9 +397,9 @@ impl Inbox {
         answer(Ok(InstallSnapshotResponse { vote }))
     }
 
-    /// Returns what a leader's message is checked against. A new leader is first acknowledged with an empty message.
-    /// Otherwise this member, if it still leads, could commit more entries between the check of the message and its
-    /// arrival.
+    /// Returns what a leader's message is checked against. A new leader is first acknowledged with
+    /// an empty message. Otherwise this member, if it still leads, could commit more entries
+    /// between the check of the message and its arrival.
     async fn follow(&self, received: &Received, vote: &Vote<u64>) -> Result<Known, Status> {
         let known = self.known(received, vote).await?;
         known.check_leader(vote)?;

@@ -1,8 +1,8 @@
 //! Runs openraft on tokio, with random numbers that a simulation can fix.
 //!
-//! openraft gets the random numbers for its election timeouts from a generator that it asks the runtime for, without
-//! any parameter. So this is the one place with a generator for each thread. Without `fix_randomness` it is the
-//! generator of the system.
+//! openraft gets the random numbers for its election timeouts from a generator that it asks the
+//! runtime for, without any parameter. So this is the one place with a generator for each thread.
+//! Without `fix_randomness` it is the generator of the system.
 
 use std::{cell::RefCell, future::Future, time::Duration};
 

@@ -1,6 +1,7 @@
 //! Applies committed entries to the state of the cluster, and publishes each new state.
 //!
-//! The state is in memory. A snapshot of it is on stable storage before the log entries that it covers are purged.
+//! The state is in memory. A snapshot of it is on stable storage before the log entries that it
+//! covers are purged.
 
 use std::{io, sync::Arc};
 
@@ -134,7 +135,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        // The builder gets a copy of the state, so that entries which are applied later do not get into the snapshot.
+        // The builder gets a copy of the state, so that entries which are applied later do not get
+        // into the snapshot.
         let frozen = self.applied.lock().clone();
         Self {
             applied: Arc::new(Mutex::new(frozen)),

@@ -1,4 +1,5 @@
-//! Three members whose connections are cut at random. At most one leads at any time, and no acknowledged entry is lost.
+//! Three members whose connections are cut at random. At most one leads at any time, and no
+//! acknowledged entry is lost.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,7 +24,8 @@ const ROUNDS: u32 = 12;
 const STEP: Duration = Duration::from_millis(20);
 const STEPS_PER_ROUND: u32 = 100;
 
-/// The network between the members. Messages from the first to the second member of a cut pair are lost.
+/// The network between the members. Messages from the first to the second member of a cut pair are
+/// lost.
 #[derive(Default)]
 struct Wires {
     members: Mutex<BTreeMap<NodeId, Arc<RaftMember>>>,
@@ -37,7 +39,8 @@ struct Wired {
 }
 
 impl Wired {
-    /// Sends a message from one member to another. The sender notices the loss of a message only at its deadline.
+    /// Sends a message from one member to another. The sender notices the loss of a message only at
+    /// its deadline.
     async fn pass(&self, from: NodeId, to: NodeId, deadline: Instant) -> Result<(), Status> {
         let delay = Duration::from_micros(self.env.random_below(5000));
         self.env.sleep(delay).await;

@@ -1,14 +1,17 @@
 //! Who may connect to this manager, if the cluster is protected (protocol section 15).
 //!
-//! The log has the list. But a manager that was away, or is new, may lack the entry for a manager that was added since, and could never
-//! copy the log from it. So while it has no leader, it also accepts the managers of its configuration, and those that one of
-//! the managers it knows names as members. Once it has a leader, only the leader remains in addition to the list.
-//! The configuration may still have a manager that was removed. Such a manager is neither accepted nor asked.
+//! The log has the list. But a manager that was away, or is new, may lack the entry for a manager
+//! that was added since, and could never copy the log from it. So while it has no leader, it also
+//! accepts the managers of its configuration, and those that one of the managers it knows names as
+//! members. Once it has a leader, only the leader remains in addition to the list. The
+//! configuration may still have a manager that was removed. Such a manager is neither accepted nor
+//! asked.
 //!
-//! The state of a manager that has just started may be old, and may say that the cluster is open when it is protected
-//! by now. So it accepts no process without a key until a leader has shown that its state is current. The exception is a
-//! group in which some managers have no key yet: they must reach each other, and the cluster cannot become protected until
-//! this manager has confirmed a newer list.
+//! The state of a manager that has just started may be old, and may say that the cluster is open
+//! when it is protected by now. So it accepts no process without a key until a leader has shown
+//! that its state is current. The exception is a group in which some managers have no key yet: they
+//! must reach each other, and the cluster cannot become protected until this manager has confirmed
+//! a newer list.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -81,13 +84,15 @@ impl AccessList {
         })
     }
 
-    /// Whether this manager has started in an open cluster, and some members of its group still have no key.
+    /// Whether this manager has started in an open cluster, and some members of its group still
+    /// have no key.
     fn is_getting_keys(&self) -> bool {
         let mut addresses = self.member.members().voters.into_values();
         self.first.is_empty() && addresses.any(|address| !has_key(&address))
     }
 
-    /// Makes the key of this manager, once its open cluster has a list. The next heartbeat puts it on the list.
+    /// Makes the key of this manager, once its open cluster has a list. The next heartbeat puts it
+    /// on the list.
     async fn make_key(&self) -> Result<(), String> {
         if self.protection.own_key().is_some() || self.member.cluster().access.principals.is_empty()
         {

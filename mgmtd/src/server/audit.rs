@@ -1,4 +1,5 @@
-//! Names the identity behind each change of an operator in the log output of the manager (protocol AU10).
+//! Names the identity behind each change of an operator in the log output of the manager
+//! (protocol AU10).
 
 use std::fmt::Debug;
 
@@ -14,8 +15,8 @@ pub(crate) fn describe(request: &dyn Debug) -> String {
     text.chars().take(REQUEST_CHARS_MAX).collect()
 }
 
-/// Logs who has asked for a change, and its result. Failures are logged as well, because a change whose request has timed
-/// out may still take effect.
+/// Logs who has asked for a change, and its result. Failures are logged as well, because a change
+/// whose request has timed out may still take effect.
 pub(crate) fn record<M: Rpc>(
     incoming: &Incoming,
     request: &str,

@@ -1,5 +1,5 @@
-//! The heartbeat of a manager. Each manager reports to the leader that it is alive, so that the map contains the
-//! managers like every other node.
+//! The heartbeat of a manager. Each manager reports to the leader that it is alive, so that the map
+//! contains the managers like every other node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +30,8 @@ pub(crate) struct Heartbeats {
     /// The term in which this manager leads.
     pub(crate) terms: watch::Receiver<Option<Term>>,
     pub(crate) disk: DataDisk,
-    /// Gets the version of the state that a leader has named first. From that version on, the state here is current.
+    /// Gets the version of the state that a leader has named first. From that version on, the state
+    /// here is current.
     pub(crate) current_from: watch::Sender<Option<RoutingVersion>>,
 }
 

@@ -1,7 +1,7 @@
 //! The page that shows the cluster, at `/` of a manager's admin port (protocol OP25).
 //!
-//! It is made on the server, loads nothing from elsewhere, and changes nothing. Names and tags come from other machines;
-//! `maud` escapes every value that it inserts.
+//! It is made on the server, loads nothing from elsewhere, and changes nothing. Names and tags come
+//! from other machines; `maud` escapes every value that it inserts.
 
 mod charts;
 

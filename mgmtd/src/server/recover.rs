@@ -1,4 +1,5 @@
-//! Makes the data directory of a new manager when all managers are lost (protocol RM3 to RM7). It uses no network.
+//! Makes the data directory of a new manager when all managers are lost (protocol RM3 to RM7). It
+//! uses no network.
 
 use std::{
     io,
@@ -68,7 +69,8 @@ pub enum RecoverError {
     Io(#[from] io::Error),
 }
 
-/// Recovers the managers' state. `warn` gets a sentence about each source that cannot be read, and therefore counts as missing.
+/// Recovers the managers' state. `warn` gets a sentence about each source that cannot be read, and
+/// therefore counts as missing.
 ///
 /// # Errors
 /// See `RecoverError`.

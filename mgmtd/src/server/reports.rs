@@ -1,4 +1,5 @@
-//! The reports of a manager, which go to the leader like those of every server. With each, it also copies and stores the new events.
+//! The reports of a manager, which go to the leader like those of every server. With each, it also
+//! copies and stores the new events.
 
 use std::{
     path::PathBuf,

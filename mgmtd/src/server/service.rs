@@ -313,7 +313,8 @@ fn session_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
         })
 }
 
-/// The name of the client that a session belongs to. It stays the same when a mover replaces its key.
+/// The name of the client that a session belongs to. It stays the same when a mover replaces its
+/// key.
 fn owner(incoming: &Incoming) -> Option<&str> {
     incoming
         .identified
@@ -326,7 +327,8 @@ fn owner(incoming: &Incoming) -> Option<&str> {
 pub(crate) struct NetPeers {
     endpoint: Endpoint,
     caller: Caller,
-    /// The addresses in the configuration. They take precedence over those in the log, because members may have moved.
+    /// The addresses in the configuration. They take precedence over those in the log, because
+    /// members may have moved.
     configured: BTreeMap<NodeId, String>,
     membership: Arc<Membership>,
 }

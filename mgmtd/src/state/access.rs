@@ -1,5 +1,5 @@
-//! The list of those who may connect to the servers of a protected cluster (protocol section 15). It is part of the
-//! replicated state.
+//! The list of those who may connect to the servers of a protected cluster (protocol section 15).
+//! It is part of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,20 +18,24 @@ use types::{
 pub(crate) struct Access {
     /// The version of the state in which the list has changed last.
     pub(crate) version: RoutingVersion,
-    /// The version in which an entry was removed last, its grant was changed, or the policy became stricter.
+    /// The version in which an entry was removed last, its grant was changed, or the policy became
+    /// stricter.
     pub(crate) removed: RoutingVersion,
     pub(crate) principals: BTreeMap<PublicKey, Principal>,
     /// The grants of clients, by their names.
     pub(crate) grants: BTreeMap<String, Grant>,
     pub(crate) policy: Policy,
-    /// The keys that their servers are to replace, each with the new key once its server has named it (AU5).
+    /// The keys that their servers are to replace, each with the new key once its server has named
+    /// it (AU5).
     pub(crate) renewing: BTreeMap<PublicKey, Option<PublicKey>>,
-    /// The keys of servers that were removed. Only an operator can put one on the list again, and configuration files cannot.
+    /// The keys of servers that were removed. Only an operator can put one on the list again, and
+    /// configuration files cannot.
     pub(crate) former: BTreeSet<PublicKey>,
 }
 
 impl Access {
-    /// Removes the entry of a manager that does not belong to the group any more. Returns whether there was one.
+    /// Removes the entry of a manager that does not belong to the group any more. Returns whether
+    /// there was one.
     pub(crate) fn forget(&mut self, node: NodeId, next: RoutingVersion) -> bool {
         let is_it = |entry: &Principal| entry.role == Role::Mgmtd && entry.node == Some(node);
         let found = self.principals.iter().find(|(_, entry)| is_it(entry));

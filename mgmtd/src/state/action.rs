@@ -1,5 +1,6 @@
-//! What operators can change in chains, tables and targets (protocol C4). Pure functions: an action is checked against
-//! the state at the time when its log entry is applied. An action that is refused changes nothing.
+//! What operators can change in chains, tables and targets (protocol C4). Pure functions: an action
+//! is checked against the state at the time when its log entry is applied. An action that is
+//! refused changes nothing.
 //!
 //! | action | allowed if | result |
 //! | --- | --- | --- |
@@ -10,10 +11,10 @@
 //! | rotate | as many targets serve as the chain should have, and at least two | a node is asked to take one target out of service |
 //! | force the last serving set | no target serves, and a loss is accepted | the chain continues with a target that may lack data, which is recorded |
 //!
-//! A rotation does not change the state of a serving target directly. The target's node may still use an older map, and
-//! would answer reads with data that the other targets have changed since. So the node takes the target out of service
-//! first and reports it as Offline. Then the usual rules apply: the others continue, the target is resynced, and it
-//! returns as the last one.
+//! A rotation does not change the state of a serving target directly. The target's node may still
+//! use an older map, and would answer reads with data that the other targets have changed since. So
+//! the node takes the target out of service first and reports it as Offline. Then the usual rules
+//! apply: the others continue, the target is resynced, and it returns as the last one.
 
 use std::collections::BTreeSet;
 
@@ -189,7 +190,8 @@ fn append(
     Ok((Change::Made, Acted::Appended(version)))
 }
 
-/// Adds the target of an operator. If the chain has lost a target, the new one replaces it, and the number of replicas stays.
+/// Adds the target of an operator. If the chain has lost a target, the new one replaces it, and the
+/// number of replicas stays.
 fn add_replica(
     cluster: &mut Cluster,
     id: ChainId,
@@ -328,8 +330,8 @@ fn drop_target(cluster: &mut Cluster, id: TargetId) -> Result<(), Outcome> {
     Ok(())
 }
 
-/// Makes a member of a group that does not serve wait for `new` only, or for no target. That one has to rebuild its shards first
-/// (protocol EC8).
+/// Makes a member of a group that does not serve wait for `new` only, or for no target. That one
+/// has to rebuild its shards first (protocol EC8).
 fn rely_on(cluster: &mut Cluster, id: ChainId, new: Option<TargetId>) -> Result<(), Outcome> {
     let mut chain = find_chain(cluster, id)?.clone();
     let is_waiting = |new| chain.state_of(new) == Some(PublicState::Waiting);
@@ -372,9 +374,9 @@ fn set_preferred(
     Ok((Change::Made, Acted::Preferred))
 }
 
-/// Returns the target that moves to the end of the chain next, so that the preferred order is reached in the fewest
-/// steps. The longest beginning of the preferred order that is already in the right relative order stays. All others
-/// have to move, in their preferred order.
+/// Returns the target that moves to the end of the chain next, so that the preferred order is
+/// reached in the fewest steps. The longest beginning of the preferred order that is already in the
+/// right relative order stays. All others have to move, in their preferred order.
 fn next_to_move(serving: &[TargetId], preferred: &[TargetId]) -> Option<TargetId> {
     let wanted: Vec<TargetId> = preferred
         .iter()

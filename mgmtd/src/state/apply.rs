@@ -1,7 +1,9 @@
-//! Applies one command to the state. This is deterministic: every member of the group applies the same log.
+//! Applies one command to the state. This is deterministic: every member of the group applies the
+//! same log.
 //!
-//! Each command is checked against the present state, which may have changed since the leader decided. If the version
-//! of a chain has changed, the decision about that chain is ignored, and the leader decides again from the new state.
+//! Each command is checked against the present state, which may have changed since the leader
+//! decided. If the version of a chain has changed, the decision about that chain is ignored, and
+//! the leader decides again from the new state.
 
 use types::{
     access::Admission,
@@ -23,7 +25,8 @@ use super::{
     transition,
 };
 
-/// The number of requests whose results are kept for retries: far more than are in progress at the same time.
+/// The number of requests whose results are kept for retries: far more than are in progress at the
+/// same time.
 const ANSWERED_MAX: usize = 64;
 
 /// Applies `command`. The routing version rises by one if anything changed (protocol M1).
@@ -101,7 +104,8 @@ fn register(cluster: &mut Cluster, new: &Registration) -> Result<bool, Outcome> 
         return Err(refuse(conflict.code, conflict.message));
     }
     let old = cluster.routing.nodes.get(&new.id);
-    // The key of a server may have been removed after its heartbeat was checked. Clients would use it again.
+    // The key of a server may have been removed after its heartbeat was checked. Clients would use
+    // it again.
     if old.is_none()
         && matches!(new.kind, NodeKind::Meta | NodeKind::Mover)
         && cluster.access.removed > RoutingVersion(0)
@@ -261,7 +265,8 @@ fn record_namespace(cluster: &mut Cluster, id: NamespaceId) -> Result<bool, Outc
     Ok(true)
 }
 
-/// Protocol NL1. Servers remove each file that is older than the newest one and not in the record, so such a file must not enter it.
+/// Protocol NL1. Servers remove each file that is older than the newest one and not in the record,
+/// so such a file must not enter it.
 fn record_stored(
     cluster: &mut Cluster,
     request: &types::rpc::mgmtd::RecordStoredNamespaceRequest,
@@ -387,7 +392,8 @@ fn add_chain(cluster: &mut Cluster, locations: &[Location], group: Option<Group>
     id
 }
 
-/// The first version of a chain. It serves at once: all targets are empty, so each holds everything.
+/// The first version of a chain. It serves at once: all targets are empty, so each holds
+/// everything.
 fn new_chain(id: ChainId, targets: &[Target]) -> Chain {
     Chain {
         id,

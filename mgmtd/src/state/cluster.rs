@@ -1,7 +1,9 @@
-//! The replicated state of the manager group: the routing map, and the counters and fences that belong to it.
+//! The replicated state of the manager group: the routing map, and the counters and fences that
+//! belong to it.
 //!
-//! Only `apply` changes it, one log entry at a time. After each entry it is published in an `Arc`, and a published
-//! state never changes. `check` tests its invariants; tests call it after every entry.
+//! Only `apply` changes it, one log entry at a time. After each entry it is published in an `Arc`,
+//! and a published state never changes. `check` tests its invariants; tests call it after every
+//! entry.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -34,22 +36,25 @@ use super::{
 /// The replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cluster {
-    /// The map that all nodes and clients get. Its version rises by one with each entry that changes anything.
+    /// The map that all nodes and clients get. Its version rises by one with each entry that
+    /// changes anything.
     pub(crate) routing: Arc<RoutingInfo>,
     /// The id of the next chain. Smaller ids were used and are never used again.
     pub(crate) next_chain: u32,
     /// The id of the next target, in the same way.
     pub(crate) next_target: u64,
-    /// The version at which a node was last declared failed. The node gets a lease only when it uses a map that is at
-    /// least as new. With an older map, in which it still serves, it would answer reads with old data.
+    /// The version at which a node was last declared failed. The node gets a lease only when it
+    /// uses a map that is at least as new. With an older map, in which it still serves, it would
+    /// answer reads with old data.
     pub(crate) fences: BTreeMap<NodeId, RoutingVersion>,
     /// The last requests of operators with their results, oldest first.
     pub(crate) answered: VecDeque<(Asked, Outcome)>,
     /// The number of replicas that each chain should have.
     pub(crate) replicas: BTreeMap<ChainId, u32>,
-    /// The version of its chain at which a target stopped holding all acknowledged writes. A target that holds them has
-    /// no entry. A target that was forced into the last serving set keeps its entry until it serves. `NEVER_SERVED` is
-    /// for a target that has never held all of them on its present disk.
+    /// The version of its chain at which a target stopped holding all acknowledged writes. A target
+    /// that holds them has no entry. A target that was forced into the last serving set keeps its
+    /// entry until it serves. `NEVER_SERVED` is for a target that has never held all of them on its
+    /// present disk.
     pub(crate) left_at: BTreeMap<TargetId, ChainVersion>,
     /// The targets that are to leave service for a rotation, each at one version of its chain.
     pub(crate) rotating: BTreeMap<ChainId, StepDown>,
@@ -96,8 +101,8 @@ impl Default for Cluster {
 }
 
 impl Cluster {
-    /// Returns whether the map must be told that a target was opened on this disk. It must not while the chain relies
-    /// on the target's data on another disk.
+    /// Returns whether the map must be told that a target was opened on this disk. It must not
+    /// while the chain relies on the target's data on another disk.
     pub(crate) fn may_open_on(routing: &RoutingInfo, target: &Target, disk: DiskId) -> bool {
         let chain = routing.chains.get(&target.chain);
         let state = chain.and_then(|chain| chain.state_of(target.id));
@@ -105,7 +110,8 @@ impl Cluster {
         target.opened_on != Some(disk) && (target.opened_on.is_none() || unused)
     }
 
-    /// Returns the version of its chain at which a target stopped holding all acknowledged writes, if it is known.
+    /// Returns the version of its chain at which a target stopped holding all acknowledged writes,
+    /// if it is known.
     pub(crate) fn left_at(&self, target: TargetId) -> Option<ChainVersion> {
         let left = self.left_at.get(&target).copied();
         left.filter(|left| *left != NEVER_SERVED)
@@ -126,8 +132,8 @@ impl Cluster {
             } else if !target.state.holds_everything()
                 && before(target.id).is_some_and(PublicState::holds_everything)
             {
-                // A target that was forced, and has not served since, still lacks what it lacked before: its entry
-                // stays.
+                // A target that was forced, and has not served since, still lacks what it lacked
+                // before: its entry stays.
                 self.left_at.entry(target.id).or_insert(new.version);
             }
         }
@@ -176,7 +182,8 @@ impl Cluster {
             .filter_map(|it| self.routing.targets.get(&it.id))
     }
 
-    /// Returns how many more targets can be lost without a loss of the data of a chain. `None` if it cannot be copied or rebuilt now.
+    /// Returns how many more targets can be lost without a loss of the data of a chain. `None` if
+    /// it cannot be copied or rebuilt now.
     pub(crate) fn spare(&self, chain: &Chain) -> Option<usize> {
         match chain.group().filter(|_| chain.head().is_none()) {
             Some(group) => group.spare(&self.routing),
@@ -217,8 +224,9 @@ impl Cluster {
         chain.serving().count() >= self.replicas_of(chain) as usize
     }
 
-    /// Returns whether a target has left service for a move, and only waits for its removal. It must not be resynced: it
-    /// could serve again before it is removed, and would then be asked to leave again and again (protocol OP3).
+    /// Returns whether a target has left service for a move, and only waits for its removal. It
+    /// must not be resynced: it could serve again before it is removed, and would then be asked to
+    /// leave again and again (protocol OP3).
     pub(crate) fn has_handed_over(&self, chain: &Chain, target: &ChainTarget) -> bool {
         let is_old = self
             .jobs
@@ -362,7 +370,8 @@ impl Cluster {
     }
 }
 
-/// Returns the error for a node that was removed for good. A manager may return, because it copies all its data when it is added.
+/// Returns the error for a node that was removed for good. A manager may return, because it copies
+/// all its data when it is added.
 pub(crate) fn removed_conflict(cluster: &Cluster, node: NodeId, kind: NodeKind) -> Option<Status> {
     let message = || {
         format!(

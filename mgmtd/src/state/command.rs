@@ -1,8 +1,8 @@
 //! The entries of the manager group's log, and the results of applying them.
 //!
-//! A command contains everything that is needed to apply it. Applying it reads no clock, no random numbers and no
-//! memory of the leader, so every member gets the same state. Commands are encoded as postcard: new variants and fields
-//! are only added at the end.
+//! A command contains everything that is needed to apply it. Applying it reads no clock, no random
+//! numbers and no memory of the leader, so every member gets the same state. Commands are encoded
+//! as postcard: new variants and fields are only added at the end.
 
 use std::collections::BTreeMap;
 
@@ -103,7 +103,8 @@ pub(crate) enum Step {
     /// Ends the move of a chain.
     Finish {
         chain: ChainId,
-        /// The target that is removed: the old one, the new one if the move is undone, or another one that is lost.
+        /// The target that is removed: the old one, the new one if the move is undone, or another
+        /// one that is lost.
         leaves: Option<TargetId>,
         /// The size of the copy.
         bytes: u64,
@@ -123,7 +124,8 @@ pub(crate) enum Step {
         chain: ChainId,
         to: Location,
     },
-    /// Begins a move that only takes a serving target away. Another target of the chain counts as the new one.
+    /// Begins a move that only takes a serving target away. Another target of the chain counts as
+    /// the new one.
     Shrink {
         job: JobId,
         old: TargetId,
@@ -141,7 +143,8 @@ pub(crate) enum Action {
         table: ChainTableId,
         chains: Vec<ChainId>,
     },
-    /// Like `AddReplica`, but the chain keeps its number of replicas. Only existing logs have it, and they must give the same state as before.
+    /// Like `AddReplica`, but the chain keeps its number of replicas. Only existing logs have it,
+    /// and they must give the same state as before.
     AddTarget {
         chain: ChainId,
         location: Location,
@@ -259,7 +262,8 @@ pub(crate) struct Observation {
     pub(crate) nodes: Vec<(NodeId, NodeStatus)>,
     /// Targets that their nodes have opened for the first time, or on another disk than before.
     pub(crate) opened: Vec<(TargetId, DiskId)>,
-    /// The new chains. Each is one version ahead of the chain that it replaces, whose rare fields it gets.
+    /// The new chains. Each is one version ahead of the chain that it replaces, whose rare fields
+    /// it gets.
     pub(crate) chains: Vec<Chain>,
 }
 

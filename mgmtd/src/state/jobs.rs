@@ -1,5 +1,5 @@
-//! What the replicated state knows about jobs (protocol section 16). Everything else is read from the map, so a new
-//! leader continues where the old one has stopped.
+//! What the replicated state knows about jobs (protocol section 16). Everything else is read from
+//! the map, so a new leader continues where the old one has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +26,9 @@ pub(crate) struct Jobs {
     pub(crate) leftovers: BTreeMap<TargetId, Leftover>,
     /// The nodes and disks that get no targets.
     pub(crate) drained: BTreeSet<Scope>,
-    /// The ids of storage nodes and managers that were removed. They are never chosen again: disks may still have their targets, and
-    /// `members` of other managers their addresses. A recovery from maps alone forgets them.
+    /// The ids of storage nodes and managers that were removed. They are never chosen again: disks
+    /// may still have their targets, and `members` of other managers their addresses. A recovery
+    /// from maps alone forgets them.
     pub(crate) removed: BTreeSet<NodeId>,
     /// The nodes that are in maintenance.
     pub(crate) maintenance: BTreeMap<NodeId, Maintenance>,
@@ -39,8 +40,8 @@ pub(crate) struct Jobs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Move {
     pub(crate) job: JobId,
-    /// `None` if it has left already: it was on a broken disk of the node that gets the new one (C7). Also `None` if the chain
-    /// gets one more replica.
+    /// `None` if it has left already: it was on a broken disk of the node that gets the new one
+    /// (C7). Also `None` if the chain gets one more replica.
     pub(crate) old: Option<TargetId>,
     /// If the chain gets one replica less, this is one of those that stay.
     pub(crate) new: TargetId,
@@ -53,7 +54,8 @@ pub(crate) struct Leftover {
     pub(crate) location: Location,
 }
 
-/// A period of maintenance. The log has no times, so each leader counts it from when it sees it first.
+/// A period of maintenance. The log has no times, so each leader counts it from when it sees it
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Maintenance {
     /// The version of the state before it began. It tells one period from the next.

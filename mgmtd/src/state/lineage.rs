@@ -1,7 +1,9 @@
-//! Finds out whether the managers' map descends from the one that a storage node has (protocol RM2, ADR 0054).
+//! Finds out whether the managers' map descends from the one that a storage node has (protocol RM2,
+//! ADR 0054).
 //!
-//! It does not if the managers were started from an old copy of their state. Comparing versions is not enough: such managers declare nodes
-//! failed and change chains, and so reach the lost versions again within seconds.
+//! It does not if the managers were started from an old copy of their state. Comparing versions is
+//! not enough: such managers declare nodes failed and change chains, and so reach the lost versions
+//! again within seconds.
 
 use std::collections::VecDeque;
 
@@ -13,7 +15,8 @@ use types::{
     version::RoutingVersion,
 };
 
-/// The number of changes of chains and tables that are remembered. A node whose map is older cannot be checked, and is accepted.
+/// The number of changes of chains and tables that are remembered. A node whose map is older cannot
+/// be checked, and is accepted.
 const CHANGES_MAX: usize = 4096;
 
 /// What an operator can do about managers that are behind.
@@ -21,7 +24,8 @@ pub(crate) const REMEDY: &str = "stop the managers, and keep all data directorie
                                  start with these. Otherwise use `penstock mgmtd --recover`; see \"Managers with an old map\" in \
                                  docs/operate/managers.md";
 
-/// The digest of the map after each change of its chains or tables, oldest first. It is part of the replicated state.
+/// The digest of the map after each change of its chains or tables, oldest first. It is part of the
+/// replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lineage(VecDeque<MapDigest>);
 

@@ -1,17 +1,20 @@
-//! Chooses the disks for targets (protocol OP12 to OP14): for new chains, for a target that has to leave its disk, and to
-//! even out a cluster. It is pure, and the same input gives the same result.
+//! Chooses the disks for targets (protocol OP12 to OP14): for new chains, for a target that has to
+//! leave its disk, and to even out a cluster. It is pure, and the same input gives the same result.
 //!
 //! The goals, in their order:
-//! 1. The targets of a chain are on distinct nodes, and in distinct racks if there are as many racks as replicas.
+//! 1. The targets of a chain are on distinct nodes, and in distinct racks if there are as many
+//!    racks as replicas.
 //! 2. Each disk has targets by its size, and then each node.
-//! 3. Each two nodes share equally many chains, so that all nodes take over the readers of a dead one.
+//! 3. Each two nodes share equally many chains, so that all nodes take over the readers of a dead
+//!    one.
 //! 4. For new chains: heads and the sources of resyncs are even (`order`).
 //!
-//! A group counts as one chain, with the id of its first member. A rack may have as many of its members as it has parity shards. Groups
-//! and chains are spread separately, because their targets differ in size (protocol EC1).
+//! A group counts as one chain, with the id of its first member. A rack may have as many of its
+//! members as it has parity shards. Groups and chains are spread separately, because their targets
+//! differ in size (protocol EC1).
 //!
-//! For 2 and 3, "even" means that the sum of the squares is smallest. A rebalance makes only moves that lower this sum, so
-//! it ends.
+//! For 2 and 3, "even" means that the sum of the squares is smallest. A rebalance makes only moves
+//! that lower this sum, so it ends.
 
 mod order;
 #[cfg(test)]
@@ -36,7 +39,8 @@ use super::command::Location;
 
 /// The most replicas of a chain. A larger number is certainly a typing error.
 pub(crate) const REPLICAS_MAX: u32 = 16;
-/// The weight of the largest disk. Sizes are rounded to these steps, so that small differences move nothing.
+/// The weight of the largest disk. Sizes are rounded to these steps, so that small differences move
+/// nothing.
 const WEIGHT_MAX: u64 = 16;
 /// Costs are multiplied by this before they are divided by a weight.
 const SCALE: u64 = 1 << 32;
@@ -133,7 +137,8 @@ pub(crate) fn rack_of(node: &Node) -> Option<&str> {
 }
 
 impl Placement {
-    /// The layout of a map without the targets in `leaving`. Only the disks in `usable` get or give targets.
+    /// The layout of a map without the targets in `leaving`. Only the disks in `usable` get or give
+    /// targets.
     pub(crate) fn new(
         form: Form,
         routing: &RoutingInfo,
@@ -224,7 +229,8 @@ impl Placement {
         }
     }
 
-    /// What one more target on a disk costs; with `less` 1, what its last one has cost. The disk counts before its node.
+    /// What one more target on a disk costs; with `less` 1, what its last one has cost. The disk
+    /// counts before its node.
     fn cost(&self, at: Location, less: u64) -> Option<(u64, u64)> {
         let (disk, node) = (self.disks.get(&at)?.0, self.nodes.get(&at.node)?);
         let step = |load: Load| load.step(load.targets.saturating_sub(less));
@@ -246,7 +252,8 @@ impl Placement {
             .map(|at| at.node)
     }
 
-    /// How many members too many the rack of `node` would have with it. With too few racks for `replicas`, racks do not count.
+    /// How many members too many the rack of `node` would have with it. With too few racks for
+    /// `replicas`, racks do not count.
     fn crowding(
         &self,
         chain: ChainId,
@@ -339,7 +346,8 @@ impl Placement {
         best.ok_or(Obstacle::NoRoom)
     }
 
-    /// Takes the member out of a chain that it needs least: one on a drained disk, in a shared rack, or on the fullest disk.
+    /// Takes the member out of a chain that it needs least: one on a drained disk, in a shared
+    /// rack, or on the fullest disk.
     pub(crate) fn take_spare(&mut self, chain: ChainId) -> Option<Location> {
         let members = self.members(chain);
         let spare = *members.iter().max_by_key(|at| {
@@ -541,7 +549,8 @@ impl Placement {
         }
     }
 
-    /// Exchanges members of two chains, unless that makes racks or pairs worse. Returns whether pairs became better.
+    /// Exchanges members of two chains, unless that makes racks or pairs worse. Returns whether
+    /// pairs became better.
     fn exchange(&mut self, [one, two]: [ChainId; 2], [a, b]: [Location; 2]) -> bool {
         let is_worse = |chain, old: Location, new: Location| {
             self.uses(chain, new.node)

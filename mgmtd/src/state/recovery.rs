@@ -1,7 +1,9 @@
-//! Makes the state of new managers from the maps that storage nodes have stored (protocol RM3 to RM5). Pure.
+//! Makes the state of new managers from the maps that storage nodes have stored
+//! (protocol RM3 to RM5). Pure.
 //!
-//! A target uses a version of its chain only when its node has stored that map (RM1). So if a map is at least as new as those of all nodes
-//! that serve a chain in it, no write was acknowledged under a later version of that chain.
+//! A target uses a version of its chain only when its node has stored that map (RM1). So if a map
+//! is at least as new as those of all nodes that serve a chain in it, no write was acknowledged
+//! under a later version of that chain.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,7 +27,8 @@ use super::{
     transition,
 };
 
-/// The lost managers may have given out this many later versions, from which inode ids are made (ADR 0014).
+/// The lost managers may have given out this many later versions, from which inode ids are made
+/// (ADR 0014).
 const VERSIONS_SKIPPED: u64 = 1_000_000;
 /// The lost managers may have given out this many later versions and ids of chains.
 const CHAINS_SKIPPED: u32 = 64;
@@ -104,7 +107,8 @@ pub(crate) fn rebuild(
     })
 }
 
-/// Refuses a map of another cluster, and one that managers from an old copy have changed in another way (RM2).
+/// Refuses a map of another cluster, and one that managers from an old copy have changed in another
+/// way (RM2).
 fn check_descends(newest: &RoutingInfo, map: &RoutingInfo) -> Result<(), String> {
     if let Some((one, other)) = newest
         .cluster
@@ -215,7 +219,8 @@ fn replace_managers(cluster: &mut Cluster, manager: NodeId, [own, operator]: [Pu
     }
 }
 
-/// Lets a chain wait for the targets that have all its writes (RM4). Returns those of their nodes that are not `present`.
+/// Lets a chain wait for the targets that have all its writes (RM4). Returns those of their nodes
+/// that are not `present`.
 fn stop_chain(cluster: &mut Cluster, mut chain: Chain, present: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let routing = cluster.routing.clone();
     let absent = |id: &TargetId| {
@@ -292,7 +297,8 @@ mod tests {
         })
     }
 
-    /// RM4: whichever files are left, the chain is certain only without the target that has missed writes.
+    /// RM4: whichever files are left, the chain is certain only without the target that has missed
+    /// writes.
     #[test]
     fn a_chain_is_certain_only_with_the_files_of_all_that_served_last() {
         for subset in 1..8 {

@@ -1,9 +1,11 @@
-//! The state machine of a chain (protocol section 3): computes the next state of a chain from the local states of its
-//! targets. It is pure: without a clock and randomness, the same input gives the same output.
+//! The state machine of a chain (protocol section 3): computes the next state of a chain from the
+//! local states of its targets. It is pure: without a clock and randomness, the same input gives
+//! the same output.
 //!
-//! The table is in `docs/internals/design/replication.md`. A test reads it from there and compares it with `evaluate` for every
-//! chain of up to four targets. `check_transition` checks the rules that every change must obey. `evaluate` applies it
-//! to its own result, so a wrong rule stops the manager before the change reaches the log.
+//! The table is in `docs/internals/design/replication.md`. A test reads it from there and compares
+//! it with `evaluate` for every chain of up to four targets. `check_transition` checks the rules
+//! that every change must obey. `evaluate` applies it to its own result, so a wrong rule stops the
+//! manager before the change reaches the log.
 
 use std::cmp::Reverse;
 
@@ -45,7 +47,8 @@ pub enum TransitionError {
         /// The target.
         target: TargetId,
     },
-    /// No target serves, and a target that holds every acknowledged write is not in the last serving set.
+    /// No target serves, and a target that holds every acknowledged write is not in the last
+    /// serving set.
     #[error("target {target} left the last serving set while no target serves")]
     Forgotten {
         /// The target.
@@ -53,11 +56,12 @@ pub enum TransitionError {
     },
 }
 
-/// Returns the next version of a chain for these local states of its targets, or `None` if nothing changes. `sum` is the sum of
-/// versions that a target has reported (protocol DU4).
+/// Returns the next version of a chain for these local states of its targets, or `None` if nothing
+/// changes. `sum` is the sum of versions that a target has reported (protocol DU4).
 ///
 /// # Panics
-/// When the result breaks an invariant: because of a bug here, or because the chain was invalid before.
+/// When the result breaks an invariant: because of a bug here, or because the chain was invalid
+/// before.
 pub fn evaluate(
     chain: &Chain,
     local: &dyn Fn(TargetId) -> LocalState,
@@ -97,8 +101,9 @@ pub fn evaluate(
     Some(new)
 }
 
-/// Lets the other targets of the last serving set serve together with the one that `evaluate` has chosen, if they have the same chunks
-/// (protocol S6). They have missed no write, so they need no resync.
+/// Lets the other targets of the last serving set serve together with the one that `evaluate` has
+/// chosen, if they have the same chunks (protocol S6). They have missed no write, so they need no
+/// resync.
 pub(crate) fn with_equal_targets(
     old: &Chain,
     mut new: Chain,
@@ -131,8 +136,9 @@ fn rank(state: PublicState) -> usize {
         .expect("ALL names every state")
 }
 
-/// Returns the targets that serve in the new chain: those that served and are alive, or else the alive target of the
-/// last serving set with the highest sum, the first of equal ones; and a target whose resync is complete.
+/// Returns the targets that serve in the new chain: those that served and are alive, or else the
+/// alive target of the last serving set with the highest sum, the first of equal ones; and a target
+/// whose resync is complete.
 fn serving_after(
     old: &[ChainTarget],
     local: &dyn Fn(TargetId) -> LocalState,
@@ -198,7 +204,8 @@ pub fn check_chain(chain: &Chain) -> Result<(), TransitionError> {
     }
 }
 
-/// Checks the rules for changes that follow from heartbeats (protocol C3). Actions of operators have their own rules.
+/// Checks the rules for changes that follow from heartbeats (protocol C3). Actions of operators
+/// have their own rules.
 ///
 /// # Errors
 /// The first rule that is broken.

@@ -1,4 +1,5 @@
-//! The HTTP client for buckets. The library `object_store` uses it too, to ask for the keys of a machine's role.
+//! The HTTP client for buckets. The library `object_store` uses it too, to ask for the keys of a
+//! machine's role.
 
 use std::time::Duration;
 

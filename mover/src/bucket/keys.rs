@@ -1,5 +1,5 @@
-//! Keys of buckets from a file in the format of `~/.aws/credentials`. The file is read again every minute and after each refusal, so that keys can be replaced
-//! without a restart.
+//! Keys of buckets from a file in the format of `~/.aws/credentials`. The file is read again every
+//! minute and after each refusal, so that keys can be replaced without a restart.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,6 @@
-//! How many requests a bucket gets at a time (protocol DS18). After a sign that it has too much to do, the number is halved, and then it
-//! grows by an eighth of the maximum each second. Operators can also limit requests and bytes per second.
+//! How many requests a bucket gets at a time (protocol DS18). After a sign that it has too much to
+//! do, the number is halved, and then it grows by an eighth of the maximum each second. Operators
+//! can also limit requests and bytes per second.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use common::{
 };
 use tokio::sync::{Notify, Semaphore};
 
-/// The number is halved at most this often: requests that are under way at the same time fail for the same reason.
+/// The number is halved at most this often: requests that are under way at the same time fail for
+/// the same reason.
 const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// How often a request that waits looks whether the number has grown.
 const LOOK_EVERY: Duration = Duration::from_millis(250);

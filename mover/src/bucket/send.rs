@@ -1,4 +1,5 @@
-//! Signs and sends requests, and says what their failures mean (Amazon S3 API Reference: Error responses).
+//! Signs and sends requests, and says what their failures mean (Amazon S3 API Reference: Error
+//! responses).
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +31,8 @@ const BAD_KEYS: [&str; 5] = [
 ];
 
 impl Bucket {
-    /// Sends a request, and turns the answers of a failure into one. `path` is the result of `path_of`.
+    /// Sends a request, and turns the answers of a failure into one. `path` is the result of
+    /// `path_of`.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -60,15 +62,17 @@ impl Bucket {
             signed.map_err(|error| Failure::Refused(self.about(&error.to_string())))?;
         }
         if self.is_google() {
-            // Google decompresses some objects for those who do not accept gzip, and then ignores the range. It also changes this header on
-            // the way, so it must not be signed (Cloud Storage documentation: Transcoding of gzip-compressed files).
+            // Google decompresses some objects for those who do not accept gzip, and then ignores
+            // the range. It also changes this header on the way, so it must not be signed (Cloud
+            // Storage documentation: Transcoding of gzip-compressed files).
             let gzip = HeaderValue::from_static("gzip");
             request.headers_mut().insert(ACCEPT_ENCODING, gzip);
         }
         let sent = if [Method::GET, Method::HEAD].contains(&method) {
             self.http.request(method, url)
         } else {
-            // Some services refuse such requests without this header, and HTTP libraries leave it out if it is 0.
+            // Some services refuse such requests without this header, and HTTP libraries leave it
+            // out if it is 0.
             let length = HeaderValue::from(body.len());
             request.headers_mut().insert(CONTENT_LENGTH, length);
             let limit = WRITE_LIMIT + Duration::from_micros(10 * body.len() as u64);

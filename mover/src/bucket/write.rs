@@ -1,4 +1,5 @@
-//! The requests that create objects. None of them replaces an object that was not expected there (protocol DS16).
+//! The requests that create objects. None of them replaces an object that was not expected there
+//! (protocol DS16).
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use types::{checksum::Checksum, id::InodeId};
 use super::{Bucket, Failure, header, modified_ns, path_of, read_text, text_of};
 use crate::answers::{self, UploadedPart};
 
-/// Says from which directory and which version of a file an object comes. So a mover recognizes an object of its own, also if it has not got the
-/// reply.
+/// Says from which directory and which version of a file an object comes. So a mover recognizes an
+/// object of its own, also if it has not got the reply.
 const VERSION: HeaderName = HeaderName::from_static("x-amz-meta-penstock-version");
 /// How often a request is sent before the file has to wait.
 const ATTEMPTS: u32 = 4;
@@ -50,13 +51,15 @@ pub(crate) enum Present {
     Foreign(String, i64),
 }
 
-/// The checksum as the bucket expects it: the bytes of the number, most significant first, in Base64.
+/// The checksum as the bucket expects it: the bytes of the number, most significant first, in
+/// Base64.
 fn checksum_of(data: &[u8]) -> String {
     BASE64_STANDARD.encode(Checksum::of(data).0.to_be_bytes())
 }
 
 impl Bucket {
-    /// The headers that let a request fail unless the bucket has the object with this entity tag. Empty: unless it has none.
+    /// The headers that let a request fail unless the bucket has the object with this entity tag.
+    /// Empty: unless it has none.
     fn condition(&self, replaces: &str) -> Result<HeaderMap, Failure> {
         if self.is_google() {
             // Cloud Storage documentation: Request preconditions, and XML API multipart uploads.
@@ -84,7 +87,8 @@ impl Bucket {
         Ok(headers)
     }
 
-    /// Creates an object with one request, or replaces the one with this entity tag. Returns the new entity tag.
+    /// Creates an object with one request, or replaces the one with this entity tag. Returns the
+    /// new entity tag.
     ///
     /// # Errors
     /// `Changed` if there is another object than expected.
@@ -195,7 +199,8 @@ impl Bucket {
         }
     }
 
-    /// Removes an object if it has this entity tag. Returns false if the service says that it has no such object.
+    /// Removes an object if it has this entity tag. Returns false if the service says that it has
+    /// no such object.
     pub(crate) async fn remove(&self, object: &NewObject<'_>, etag: &str) -> Result<bool, Failure> {
         let (url, headers) = (path_of(object.key, &[]), self.condition(etag)?);
         match self
@@ -208,7 +213,8 @@ impl Bucket {
         }
     }
 
-    /// Makes sure that `remove` spares an object with another entity tag. The first call tries that with an empty object under this key.
+    /// Makes sure that `remove` spares an object with another entity tag. The first call tries that
+    /// with an empty object under this key.
     ///
     /// # Errors
     /// `Refused` if it does not, unless the configuration accepts that.
@@ -265,7 +271,8 @@ impl Bucket {
         })
     }
 
-    /// Sends a request, some times if necessary. If only the reply was lost, the next attempt fails with `Changed`.
+    /// Sends a request, some times if necessary. If only the reply was lost, the next attempt fails
+    /// with `Changed`.
     async fn write(
         &self,
         object: &NewObject<'_>,

@@ -22,7 +22,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Fetches {
-    /// Requests a part of an object until all of it is here. After a failure it continues where the answer has ended.
+    /// Requests a part of an object until all of it is here. After a failure it continues where the
+    /// answer has ended.
     pub(super) async fn load(
         &self,
         file: &SourceFile,
@@ -95,7 +96,8 @@ impl Fetches {
         Err(status)
     }
 
-    /// The bucket does not have the version of a file any more. If it has another one, the name leads to that from now on.
+    /// The bucket does not have the version of a file any more. If it has another one, the name
+    /// leads to that from now on.
     async fn changed(&self, file: &SourceFile) -> Status {
         let refreshed = async {
             let set = self.lists.set(file.set).await?;

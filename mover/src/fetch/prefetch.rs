@@ -1,7 +1,9 @@
-//! Fetches what programs will probably read next: the other small files of a directory, and the next chunks of a large file (protocol DS20).
+//! Fetches what programs will probably read next: the other small files of a directory, and the
+//! next chunks of a large file (protocol DS20).
 //!
-//! Each byte costs money. So each chunk that a program needs gives its data set a credit, and nothing is fetched in advance without one. A mover
-//! fetches only the chunks that clients would ask it for, and only while there is room for them.
+//! Each byte costs money. So each chunk that a program needs gives its data set a credit, and
+//! nothing is fetched in advance without one. A mover fetches only the chunks that clients would
+//! ask it for, and only while there is room for them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -176,7 +178,8 @@ impl Fetches {
         );
     }
 
-    /// Fetches up to `count` of the files that follow in the same directory. After the last ones come the first ones.
+    /// Fetches up to `count` of the files that follow in the same directory. After the last ones
+    /// come the first ones.
     async fn follow_directory(
         self: &Arc<Self>,
         set: &DataSet,

@@ -1,7 +1,8 @@
 //! The order in which the files of a directory are uploaded (protocol DS15). Pure.
 //!
-//! Two rules pull in different directions. A file waits for all older ones below its directory, so that `latest` never names a checkpoint that is
-//! missing. And the newest checkpoint goes first, because a job may save faster than the line. So the files are sent in waves. All files of a wave
+//! Two rules pull in different directions. A file waits for all older ones below its directory, so
+//! that `latest` never names a checkpoint that is missing. And the newest checkpoint goes first,
+//! because a job may save faster than the line. So the files are sent in waves. All files of a wave
 //! are kept from its beginning on, also if the job removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,8 @@ use types::data_set::directory_of;
 
 /// The most files and bytes of a wave, unless it is a single checkpoint or file.
 const WAVE: (usize, u64) = (4096, 1 << 30);
-/// Checkpoints that are not the newest ones share a wave only up to these bytes, so that a newer one need not wait long.
+/// Checkpoints that are not the newest ones share a wave only up to these bytes, so that a newer
+/// one need not wait long.
 const OLDER_BYTES: u64 = 1 << 20;
 /// A directory with more files is no checkpoint.
 const CHECKPOINT_FILES_MAX: usize = 65_536;
@@ -47,9 +49,11 @@ pub(super) type Wave = Vec<usize>;
 pub(super) struct Plan<'a> {
     /// Oldest first. Those that are not ready are in no wave.
     pub(super) files: Vec<Planned<'a>>,
-    /// The newest checkpoint of each directory, the oldest other files, and all that `pointers` wait for.
+    /// The newest checkpoint of each directory, the oldest other files, and all that `pointers`
+    /// wait for.
     pub(super) required: Vec<Wave>,
-    /// Files outside of checkpoints that wait for one. They come next, with the content that they had at the beginning.
+    /// Files outside of checkpoints that wait for one. They come next, with the content that they
+    /// had at the beginning.
     pub(super) pointers: Wave,
     /// These follow as long as there is time.
     pub(super) optional: Vec<Wave>,
@@ -138,7 +142,8 @@ impl<'a> Plan<'a> {
         self.required.is_empty() && self.optional.is_empty()
     }
 
-    /// Whether a file may name one that it waits for. A job removes its old checkpoints, but `latest` names the newest one of a series.
+    /// Whether a file may name one that it waits for. A job removes its old checkpoints, but
+    /// `latest` names the newest one of a series.
     pub(super) fn may_name(&self, at: usize, before: usize) -> bool {
         let after = &self.files[at].after;
         let Some(checkpoint) = self.files[before].checkpoint else {

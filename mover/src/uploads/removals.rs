@@ -1,7 +1,7 @@
 //! Removes the objects of a data set whose files programs have removed or renamed (protocol DS26).
 //!
-//! This runs only while no file waits. So the new name of a renamed file, and the `latest` that no longer names an old checkpoint, are in the
-//! bucket first.
+//! This runs only while no file waits. So the new name of a renamed file, and the `latest` that no
+//! longer names an old checkpoint, are in the bucket first.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -28,7 +28,8 @@ pub(super) struct Removed {
 }
 
 impl Uploads {
-    /// To be called when a look has found no file that waits. `found` has what the looks before have found since one has waited.
+    /// To be called when a look has found no file that waits. `found` has what the looks before
+    /// have found since one has waited.
     pub(super) async fn remove_objects(
         &self,
         target: &Target<'_>,
@@ -42,7 +43,8 @@ impl Uploads {
         let (now, mut before, mut due) = (client.env.now(), std::mem::take(found), Vec::new());
         shown.waiting = removed.len() as u64;
         for (key, file) in removed {
-            // The files of this look were listed after an earlier one had found the removal, so they include what has replaced the file.
+            // The files of this look were listed after an earlier one had found the removal, so
+            // they include what has replaced the file.
             let since = before
                 .remove(&key)
                 .filter(|it| it.etag == file.etag)
@@ -82,7 +84,8 @@ impl Uploads {
             let mut noted = Vec::new();
             for ((key, _), result) in page.iter().zip(results) {
                 match result {
-                    // The record stays until the next refresh, so that a listing that has begun before does not bring the file back.
+                    // The record stays until the next refresh, so that a listing that has begun
+                    // before does not bring the file back.
                     Ok(left) => {
                         shown.waiting -= u64::from(!left.has_object());
                         noted.push((key.clone(), left));

@@ -1,4 +1,5 @@
-//! Uploads the files of a plan (protocol DS14 and DS15). Many are sent at a time, and only the requests that make objects appear wait for each other.
+//! Uploads the files of a plan (protocol DS14 and DS15). Many are sent at a time, and only the
+//! requests that make objects appear wait for each other.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,16 +25,19 @@ use super::{
     send::{Outgoing, Sent, Target},
 };
 
-/// After this time, a round begins only the waves that it has to, so that newer files get their turn.
+/// After this time, a round begins only the waves that it has to, so that newer files get their
+/// turn.
 const ROUND_LIMIT: Duration = Duration::from_secs(5);
-/// The pause between the listing and the first wave. A checkpoint that was being removed has lost another file then, so its rest is not uploaded.
+/// The pause between the listing and the first wave. A checkpoint that was being removed has lost
+/// another file then, so its rest is not uploaded.
 const SETTLE: Duration = Duration::from_millis(500);
-/// A file that is open for writing, but was not changed for this long, does not hold up the files that were finished after it. Mounts report
-/// within this time that a file was closed.
+/// A file that is open for writing, but was not changed for this long, does not hold up the files
+/// that were finished after it. Mounts report within this time that a file was closed.
 const IDLE_S: u64 = 60;
 /// Files that are sent at the same time.
 const FILES_AT_ONCE: usize = 32;
-/// A file up to this length is read at the beginning of its wave, because jobs overwrite `latest` in place.
+/// A file up to this length is read at the beginning of its wave, because jobs overwrite `latest`
+/// in place.
 const COPIED_BYTES_MAX: u64 = 4096;
 /// After so many failures, a round sends no more files.
 const FAILURES_MAX: usize = 8;
@@ -153,7 +157,8 @@ impl<'a, 'b> Round<'a, 'b> {
         &self.files[self.plan.files[at].file.key]
     }
 
-    /// Makes sure that the files of a wave stay until they are uploaded. Also returns the sessions that keep them.
+    /// Makes sure that the files of a wave stay until they are uploaded. Also returns the sessions
+    /// that keep them.
     async fn hold(&self, wave: &[usize]) -> HeldWave {
         let sessions = Mutex::new(Vec::new());
         let holds = Vec::from_iter(wave.iter().map(|at| {
@@ -254,7 +259,8 @@ impl<'a, 'b> Round<'a, 'b> {
         self.report.lock().sessions.append(&mut sessions);
     }
 
-    /// Waits for the older files below the directory of this one. Returns whether its object may appear.
+    /// Waits for the older files below the directory of this one. Returns whether its object may
+    /// appear.
     async fn may_appear(&self, at: usize) -> bool {
         let after = &self.plan.files[at].after;
         for before in after {

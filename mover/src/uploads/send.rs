@@ -1,4 +1,5 @@
-//! Uploads one file. Long files are uploaded in parts, and a mover continues with the parts that the bucket has.
+//! Uploads one file. Long files are uploaded in parts, and a mover continues with the parts that
+//! the bucket has.
 
 use std::{ops::Range, sync::Arc};
 
@@ -26,14 +27,17 @@ use crate::{
 
 /// Longer files are uploaded in parts of at least this size.
 const PART_BYTES: u64 = 16 << 20;
-/// A longer file that has to wait for others is uploaded in parts too, because then only the last request waits.
+/// A longer file that has to wait for others is uploaded in parts too, because then only the last
+/// request waits.
 const EARLY_BYTES: u64 = 1 << 20;
-/// The most parts of an object, and its greatest length (Amazon S3 User Guide: Multipart upload limits).
+/// The most parts of an object, and its greatest length (Amazon S3 User Guide: Multipart upload
+/// limits).
 const PARTS_MAX: u64 = 10_000;
 const OBJECT_MAX: u64 = 5 << 40;
 /// Parts of one file that are uploaded at the same time.
 const PARTS_AT_ONCE: usize = 8;
-/// The time of an object in a listing can have fractions of a second, and that in a header has none.
+/// The time of an object in a listing can have fractions of a second, and that in a header has
+/// none.
 const ROUNDING_NS: i64 = 1_000_000_000;
 
 /// What has become of a file.
@@ -90,7 +94,8 @@ enum Decision {
     Free(String),
     /// It is there already.
     Done(String),
-    /// An object from here that this look does not know of. It may be newer than the file, if this mover was suspended.
+    /// An object from here that this look does not know of. It may be newer than the file, if this
+    /// mover was suspended.
     Unknown(String),
     Foreign,
 }
@@ -192,7 +197,8 @@ impl Uploads {
         self.note(target.upload, vec![(key.to_owned(), file)]).await
     }
 
-    /// Notes that the object in the bucket has not come from here, so that a refresh shows the conflict.
+    /// Notes that the object in the bucket has not come from here, so that a refresh shows the
+    /// conflict.
     async fn foreign(
         &self,
         target: &Target<'_>,
@@ -210,7 +216,8 @@ impl Uploads {
         Ok(Sent::Refused(reason.to_owned()))
     }
 
-    /// Notes the entity tag of an object. The next look reads it before it lists the files, so it replaces the object only with newer content.
+    /// Notes the entity tag of an object. The next look reads it before it lists the files, so it
+    /// replaces the object only with newer content.
     async fn learn(
         &self,
         target: &Target<'_>,
@@ -227,7 +234,8 @@ impl Uploads {
         Ok(Sent::Waits)
     }
 
-    /// Uploads a file with one request. The inner result is that of the bucket; the outer error says why nothing was sent.
+    /// Uploads a file with one request. The inner result is that of the bucket; the outer error
+    /// says why nothing was sent.
     async fn send_whole(
         &self,
         target: &Target<'_>,
@@ -293,7 +301,8 @@ impl Uploads {
         Ok(Ok(completed))
     }
 
-    /// Uploads the parts that the bucket does not have. Returns the id of the upload and all parts; `None` if the file was changed or removed.
+    /// Uploads the parts that the bucket does not have. Returns the id of the upload and all parts;
+    /// `None` if the file was changed or removed.
     async fn put_parts(
         &self,
         target: &Target<'_>,
@@ -380,7 +389,8 @@ impl Uploads {
         Ok(())
     }
 
-    /// Checks that a file still has this version, and that no program has it open for writing. Returns the number of its names, or what is different.
+    /// Checks that a file still has this version, and that no program has it open for writing.
+    /// Returns the number of its names, or what is different.
     pub(super) async fn check(&self, version: FileVersion) -> Result<Result<u32, Sent>, Status> {
         if version.length > OBJECT_MAX {
             let reason = "the file is longer than 5 TiB, the limit of objects";
@@ -467,7 +477,8 @@ impl Sent {
 
 /// Whether a file still has the content of this version.
 fn has_content(inode: &Inode, version: FileVersion) -> bool {
-    // The removal of the last name counts as a write (protocol DU3). A real one changes the modification time.
+    // The removal of the last name counts as a write (protocol DU3). A real one changes the
+    // modification time.
     let is_same = |now: FileVersion| {
         now == version
             || inode.nlink == 0
@@ -509,7 +520,8 @@ impl Target<'_> {
         format!("{}{key}", self.prefix)
     }
 
-    /// The record of an object while it is being replaced or removed. In a data set, it has to say so (protocol DS26).
+    /// The record of an object while it is being replaced or removed. In a data set, it has to say
+    /// so (protocol DS26).
     pub(super) fn sending(&self, before: &UploadedFile) -> UploadedFile {
         let is_sending = self.upload.is_data_set;
         UploadedFile {
@@ -519,7 +531,8 @@ impl Target<'_> {
         }
     }
 
-    /// Fails unless the bucket removes only the object that a request names by its entity tag (protocol DS26).
+    /// Fails unless the bucket removes only the object that a request names by its entity tag
+    /// (protocol DS26).
     pub(super) async fn require_checked_deletes(&self) -> Result<(), Status> {
         let probe = NewObject {
             upload: self.upload.directory,
@@ -529,8 +542,8 @@ impl Target<'_> {
         Ok(self.bucket.require_checked_deletes(&probe).await?)
     }
 
-    /// Removes the object that a record stands for, and no other one. Returns the new record, which has an object only if that came from here
-    /// without a note.
+    /// Removes the object that a record stands for, and no other one. Returns the new record, which
+    /// has an object only if that came from here without a note.
     pub(super) async fn remove(
         &self,
         key: &str,
@@ -543,7 +556,8 @@ impl Target<'_> {
         };
         // This comes first, because not all services check the condition of a DELETE.
         let is_seen = match self.bucket.present(&object).await? {
-            // It may be the object of a newer file, if this mover was suspended. The next looks find that out.
+            // It may be the object of a newer file, if this mover was suspended. The next looks
+            // find that out.
             Present::Own(etag) if etag != file.etag && file.is_sending => {
                 return Ok(UploadedFile {
                     etag,
@@ -551,7 +565,8 @@ impl Target<'_> {
                 });
             }
             Present::Own(etag) => etag == file.etag,
-            // The same content has the same entity tag, also if another cluster has written it again.
+            // The same content has the same entity tag, also if another cluster has written it
+            // again.
             Present::Foreign(etag, modified_ns) => {
                 etag == file.etag && modified_ns <= file.modified_ns.saturating_add(ROUNDING_NS)
             }

@@ -1,7 +1,8 @@
-//! Removes the shards of a checkpoint of PyTorch from the bucket when another one has replaced it (protocol DS16).
+//! Removes the shards of a checkpoint of PyTorch from the bucket when another one has replaced it
+//! (protocol DS16).
 //!
-//! `CheckpointWriter` gives the shards of each save new names, so that replacing `.metadata` replaces the checkpoint in one step. Outside of data
-//! sets, no other objects are ever removed.
+//! `CheckpointWriter` gives the shards of each save new names, so that replacing `.metadata`
+//! replaces the checkpoint in one step. Outside of data sets, no other objects are ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,8 +48,9 @@ fn names_in(metadata: &[u8]) -> BTreeSet<&[u8]> {
 }
 
 impl Uploads {
-    /// To be called when a file has arrived. If it is a `.metadata`, removes the shards beside it that came from here, that it does not name and that have no file.
-    /// Returns whether there were any.
+    /// To be called when a file has arrived. If it is a `.metadata`, removes the shards beside it
+    /// that came from here, that it does not name and that have no file. Returns whether there were
+    /// any.
     pub(super) async fn remove_old_shards(
         &self,
         target: &Target<'_>,

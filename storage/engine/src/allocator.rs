@@ -1,10 +1,10 @@
 //! Keeps track of which slots are in use. Pure: `slots` handles files, durability and readers.
 //!
-//! New chunks go to the fullest group with a free slot, and there to the lowest free slot. So groups become empty and
-//! can be deleted, and files grow no further than needed.
+//! New chunks go to the fullest group with a free slot, and there to the lowest free slot. So
+//! groups become empty and can be deleted, and files grow no further than needed.
 //!
-//! Invariant: `by_free` of a class contains exactly its groups with a free slot, and `used_bytes` is the sum over all
-//! slots in use. `check` verifies both.
+//! Invariant: `by_free` of a class contains exactly its groups with a free slot, and `used_bytes`
+//! is the sum over all slots in use. `check` verifies both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use crate::group::{GroupId, Position, SLOTS_PER_GROUP, SizeClass, SlotIndex};
 
 const HALF: u16 = SLOTS_PER_GROUP / 2;
 
-/// An empty group is kept for the next chunk of its class if its file is not larger than this. This saves creating a
-/// file and wastes little space.
+/// An empty group is kept for the next chunk of its class if its file is not larger than this. This
+/// saves creating a file and wastes little space.
 const KEPT_BYTES_MAX: u64 = 64 << 20;
 
 /// The slots of one disk that are in use.
@@ -26,9 +26,11 @@ pub(crate) struct Allocator {
 #[derive(Debug, Default)]
 struct Class {
     groups: BTreeMap<u32, Group>,
-    /// (number of free slots, group number) of each group with a free slot. The first one is the fullest.
+    /// (number of free slots, group number) of each group with a free slot. The first one is the
+    /// fullest.
     by_free: BTreeSet<(u16, u32)>,
-    /// Larger than every group number used since the start. A `u64`, so that it can exceed the largest group number.
+    /// Larger than every group number used since the start. A `u64`, so that it can exceed the
+    /// largest group number.
     next_number: u64,
 }
 
@@ -201,10 +203,11 @@ impl Allocator {
         }
     }
 
-    /// The groups that are worth compacting, emptiest first: at most half of their slots are in use, and their chunks
-    /// fit into free slots of other groups of the class that are in use.
+    /// The groups that are worth compacting, emptiest first: at most half of their slots are in
+    /// use, and their chunks fit into free slots of other groups of the class that are in use.
     ///
-    /// At least half of each such group is free, so at most one byte is copied for each byte of space that is gained.
+    /// At least half of each such group is free, so at most one byte is copied for each byte of
+    /// space that is gained.
     pub(crate) fn compaction_candidates(&self) -> Vec<GroupId> {
         let mut worth = Vec::new();
         for (&class, entry) in &self.classes {
@@ -224,8 +227,9 @@ impl Allocator {
         worth
     }
 
-    /// Allocates a slot in a group that is in use and not one of `groups`; `None` when there is none. Prefers a slot
-    /// that the group's file already contains: compaction frees space, so it must work when the file system is full.
+    /// Allocates a slot in a group that is in use and not one of `groups`; `None` when there is
+    /// none. Prefers a slot that the group's file already contains: compaction frees space, so it
+    /// must work when the file system is full.
     pub(crate) fn take_outside(
         &mut self,
         class: SizeClass,
@@ -448,7 +452,8 @@ mod tests {
                 .number,
             3
         );
-        // A group whose file already has space is preferred to a fuller one that would have to grow.
+        // A group whose file already has space is preferred to a fuller one that would have to
+        // grow.
         let mut allocator = fill(&[60, 200, 50, 110, 0]);
         allocator.set_file_bytes(group(3), 1 << 24);
         let position = allocator.take_outside(class(), &leaving).unwrap();

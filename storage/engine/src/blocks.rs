@@ -1,8 +1,9 @@
-//! The blocks of a chunk's content: their checksums, and which of them lie in the log instead of the slot. Pure.
+//! The blocks of a chunk's content: their checksums, and which of them lie in the log instead of
+//! the slot. Pure.
 //!
-//! One function, `patched`, derives the blocks of a new version from those of the committed version. It is generic over
-//! how the location of a block is expressed, so that an update in memory and its replay after a crash use the same code
-//! and cannot differ.
+//! One function, `patched`, derives the blocks of a new version from those of the committed
+//! version. It is generic over how the location of a block is expressed, so that an update in
+//! memory and its replay after a crash use the same code and cannot differ.
 
 pub(crate) mod checksums;
 
@@ -34,7 +35,8 @@ pub(crate) struct Patch<P> {
 pub(crate) struct Blocks<P> {
     /// One checksum for each block. The last block may be shorter than the others.
     pub(crate) sums: Box<[Checksum]>,
-    /// The blocks that lie in the log, in order. The bytes of the slot at these blocks are never read.
+    /// The blocks that lie in the log, in order. The bytes of the slot at these blocks are never
+    /// read.
     pub(crate) overlay: Vec<(u32, P)>,
 }
 
@@ -47,7 +49,8 @@ impl<P: Clone> Blocks<P> {
         }
     }
 
-    /// Keeps the first `keep` blocks and applies the patches. A patch may add blocks, but must not leave a gap.
+    /// Keeps the first `keep` blocks and applies the patches. A patch may add blocks, but must not
+    /// leave a gap.
     ///
     /// # Errors
     /// Describes what is wrong when a patch that was read from a disk does not fit.

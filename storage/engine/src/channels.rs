@@ -1,12 +1,13 @@
-//! Exactly-once updates (protocol W2): for each target, the result of the last update of each client channel.
+//! Exactly-once updates (protocol W2): for each target, the result of the last update of each
+//! client channel.
 //!
-//! The record of a chunk only names the update that made its last version. This table keeps the last update of every
-//! channel, even when other clients have written the chunk since. An entry is added when its version is committed. The
-//! log needs no entry of its own for this, because the version that a `Commit` refers to carries the tag. So a replay
-//! of the log builds the same table.
+//! The record of a chunk only names the update that made its last version. This table keeps the
+//! last update of every channel, even when other clients have written the chunk since. An entry is
+//! added when its version is committed. The log needs no entry of its own for this, because the
+//! version that a `Commit` refers to carries the tag. So a replay of the log builds the same table.
 //!
-//! The size of the table is limited. When it is full, the half that was committed the longest ago is removed from
-//! memory and from the store.
+//! The size of the table is limited. When it is full, the half that was committed the longest ago
+//! is removed from memory and from the store.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +23,12 @@ use types::{
 
 use crate::stored::StoredHead;
 
-/// The maximum number of channels of one target: all 1,024 channels of 32 clients, or 512 clients with 64 concurrent
-/// updates each. With more channels, an entry may be removed while its client can still retry the update. An entry
-/// takes about 150 bytes.
+/// The maximum number of channels of one target: all 1,024 channels of 32 clients, or 512 clients
+/// with 64 concurrent updates each. With more channels, an entry may be removed while its client
+/// can still retry the update. An entry takes about 150 bytes.
 pub(crate) const CHANNELS_MAX: usize = 32_768;
-/// No target ever commits this many versions. Because of this limit, the number that follows cannot overflow.
+/// No target ever commits this many versions. Because of this limit, the number that follows cannot
+/// overflow.
 const ORDER_MAX: u64 = 1 << 62;
 
 /// Identifies a channel of a client at a target.
@@ -51,7 +53,8 @@ pub(crate) struct StoredDone {
 /// The encoding of an entry of the table on disk. The order of fields is the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredChannel {
-    /// Increases with each entry that is added to the table, so that the oldest entries can be found.
+    /// Increases with each entry that is added to the table, so that the oldest entries can be
+    /// found.
     order: u64,
     done: StoredDone,
 }
@@ -61,7 +64,8 @@ impl Versioned for StoredChannel {
 }
 
 impl StoredDone {
-    /// The result to keep for the channel when this version is committed; `None` for a version without a tag.
+    /// The result to keep for the channel when this version is committed; `None` for a version
+    /// without a tag.
     pub(crate) fn of(chunk: ChunkId, head: &StoredHead) -> Option<Self> {
         Some(Self {
             tag: head.tag?,
@@ -132,8 +136,9 @@ impl ChannelTable {
         self.entries.insert((tag.client, tag.channel), stored);
     }
 
-    /// Adds the result of an update, unless a later update of the channel is known. Returns the channels whose entries
-    /// have changed: its own, and those that were removed because the table was full.
+    /// Adds the result of an update, unless a later update of the channel is known. Returns the
+    /// channels whose entries have changed: its own, and those that were removed because the table
+    /// was full.
     pub(crate) fn put(&mut self, done: StoredDone) -> Vec<(ClientId, ChannelId)> {
         let key = (done.tag.client, done.tag.channel);
         let before = self.entries.get(&key);
@@ -177,8 +182,8 @@ impl ChannelTable {
         self.entries.is_empty()
     }
 
-    /// All entries, oldest commit first. Adding them in this order to an empty table makes that table remove the same
-    /// entries when it is full.
+    /// All entries, oldest commit first. Adding them in this order to an empty table makes that
+    /// table remove the same entries when it is full.
     pub(crate) fn in_order(&self) -> Vec<ChannelDone> {
         let mut entries: Vec<&StoredChannel> = self.entries.values().collect();
         entries.sort_unstable_by_key(|stored| stored.order);
@@ -213,7 +218,8 @@ mod tests {
         }
     }
 
-    /// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format version.
+    /// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format
+    /// version.
     #[test]
     fn the_bytes_of_a_channel() {
         let stored = StoredChannel {

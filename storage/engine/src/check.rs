@@ -1,12 +1,14 @@
-//! Checks a disk that is not in use: everything that opening it checks, and every block of every version.
+//! Checks a disk that is not in use: everything that opening it checks, and every block of every
+//! version.
 //!
-//! The check changes nothing in the directory: it opens the files read-only, opens a copy of the record store, because
-//! the store writes when it is opened (`meta_store::fjall`), and replays the log in memory. It reports all problems,
-//! while opening a disk reports only the first ones.
+//! The check changes nothing in the directory: it opens the files read-only, opens a copy of the
+//! record store, because the store writes when it is opened (`meta_store::fjall`), and replays the
+//! log in memory. It reports all problems, while opening a disk reports only the first ones.
 //!
-//! A repair never invents content. A safe repair only completes what an interrupted process left behind: it replays the
-//! log and removes unreferenced files. Only on explicit request does a repair also drop versions that cannot be read. A
-//! resync restores them if another replica has them. See `repair`.
+//! A repair never invents content. A safe repair only completes what an interrupted process left
+//! behind: it replays the log and removes unreferenced files. Only on explicit request does a
+//! repair also drop versions that cannot be read. A resync restores them if another replica has
+//! them. See `repair`.
 
 mod repair;
 mod report;
@@ -50,7 +52,8 @@ pub enum Repair {
     No,
     /// Only changes that lose no data.
     Safe,
-    /// Also drops versions of chunks that cannot be read. Their data is lost if no other replica has it.
+    /// Also drops versions of chunks that cannot be read. Their data is lost if no other replica
+    /// has it.
     DropDamaged,
 }
 
@@ -152,8 +155,8 @@ fn failed(action: &'static str, dir: &DataDir) -> impl FnOnce(io::Error) -> Open
     }
 }
 
-/// Locks the directory. A repair locks it like an engine does, which also writes the owner into the lock file. Blocks
-/// the thread.
+/// Locks the directory. A repair locks it like an engine does, which also writes the owner into the
+/// lock file. Blocks the thread.
 fn lock(dir: &Path, repair: Repair) -> Result<DataDir, DataDirError> {
     let looked_at = existing_disk_dir(dir)?;
     if repair == Repair::No {
@@ -203,7 +206,8 @@ pub fn check_on<'a>(
         .await
         {
             Ok(read) => read,
-            // The log has a gap. What followed it is unknown, so records and files cannot be compared.
+            // The log has a gap. What followed it is unknown, so records and files cannot be
+            // compared.
             Err(OpenError::Inconsistent { problems, .. }) => {
                 return Ok(DiskReport::unusable(ProblemKind::Log, problems));
             }
@@ -238,8 +242,8 @@ pub fn check_on<'a>(
 /// Memory for unused buffers.
 const BUFFER_BYTES: usize = 16 << 20;
 
-/// A process that was killed when it first opened the disk leaves no start of the log. Such a disk contains no data, so
-/// it has no problems unless it has groups.
+/// A process that was killed when it first opened the disk leaves no start of the log. Such a disk
+/// contains no data, so it has no problems unless it has groups.
 async fn new_disk(device: &Arc<dyn Device>) -> Result<DiskReport, CheckError> {
     let files = device.list().await;
     let files = files.map_err(|source| OpenError::Device {

@@ -1,10 +1,12 @@
-//! Writes the records that are durable in the log into the record store, so that old parts of the log can be reused.
+//! Writes the records that are durable in the log into the record store, so that old parts of the
+//! log can be reused.
 //!
-//! Invariant: after a checkpoint the store contains exactly the state after one batch of the log, and names this batch.
-//! A replay starts with the next one.
+//! Invariant: after a checkpoint the store contains exactly the state after one batch of the log,
+//! and names this batch. A replay starts with the next one.
 //!
-//! The store's records may refer to blocks in the log that no record in memory refers to any more. So each checkpoint
-//! holds the segments that records needed when it was made, until the next checkpoint is complete.
+//! The store's records may refer to blocks in the log that no record in memory refers to any more.
+//! So each checkpoint holds the segments that records needed when it was made, until the next
+//! checkpoint is complete.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,8 +30,8 @@ use crate::{
 
 /// A checkpoint is due when this fraction of the log has been written.
 const LOG_PARTS: u64 = 8;
-/// A checkpoint is also due when this many records have changed. This limits the memory for them and the size of the
-/// store's write batch.
+/// A checkpoint is also due when this many records have changed. This limits the memory for them
+/// and the size of the store's write batch.
 const RECORDS_MAX: usize = 32_768;
 
 pub(crate) struct Checkpointer {
@@ -100,7 +102,8 @@ impl Checkpointer {
         }
     }
 
-    /// Adds the changes that were found in the log when the disk was opened, and the segments that records refer to.
+    /// Adds the changes that were found in the log when the disk was opened, and the segments that
+    /// records refer to.
     pub(crate) fn add_found(
         &self,
         changes: Vec<(RecordKey, RecordValue)>,
@@ -122,13 +125,13 @@ impl Checkpointer {
         self.health.check()?;
         let (mut changed, needed) = {
             let mut changed = self.changed.lock();
-            // Query the log under the lock: the committer releases what a batch replaces only after it has called
-            // `add`.
+            // Query the log under the lock: the committer releases what a batch replaces only after
+            // it has called `add`.
             (std::mem::take(&mut *changed), log.needed())
         };
         let Some(start) = changed.start else {
-            // Nothing has changed: the store has the same records as the memory, and these are the segments that they
-            // need.
+            // Nothing has changed: the store has the same records as the memory, and these are the
+            // segments that they need.
             self.hold(needed);
             return Ok(());
         };

@@ -1,9 +1,10 @@
-//! The metadata of a chunk: a `Record` in memory, which holds the chunk's slots, and its encoding on disk
-//! (`docs/internals/format/disk.md`).
+//! The metadata of a chunk: a `Record` in memory, which holds the chunk's slots, and its encoding
+//! on disk (`docs/internals/format/disk.md`).
 //!
-//! The records of all chunks of the disk are in memory, so they are small: about 180 bytes for a chunk with one
-//! version, including its key and its slot. The checksums of blocks, 1 KiB for a chunk of 1 MiB, are in memory only
-//! while they are in use or not yet in the record store (`sums_cache`).
+//! The records of all chunks of the disk are in memory, so they are small: about 180 bytes for a
+//! chunk with one version, including its key and its slot. The checksums of blocks, 1 KiB for a
+//! chunk of 1 MiB, are in memory only while they are in use or not yet in the record store
+//! (`sums_cache`).
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ use crate::{
 const EXISTS: u8 = 1;
 const HAS_TAG: u8 = 2;
 
-/// The metadata of one version, except where its bytes lie. Packed to save memory, because there is one for each chunk.
+/// The metadata of one version, except where its bytes lie. Packed to save memory, because there is
+/// one for each chunk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     /// Low and high half. A `u128` would align the struct to 16 bytes.
@@ -117,8 +119,8 @@ impl Version {
         Some(&self.content.as_ref()?.slot)
     }
 
-    /// Whether this is the same version in the same slot. Blocks may have been folded from the log into the slot in the
-    /// meantime, which changes no bytes.
+    /// Whether this is the same version in the same slot. Blocks may have been folded from the log
+    /// into the slot in the meantime, which changes no bytes.
     pub(crate) fn is_same(&self, other: &Version) -> bool {
         self.head == other.head && self.slot().map(Arc::as_ptr) == other.slot().map(Arc::as_ptr)
     }
@@ -163,8 +165,8 @@ impl Content {
     }
 }
 
-/// The versions of a chunk. Both may use the same slot: the pending version then appends to the committed bytes, has
-/// some blocks in the log, or is a prefix of the committed version.
+/// The versions of a chunk. Both may use the same slot: the pending version then appends to the
+/// committed bytes, has some blocks in the log, or is a prefix of the committed version.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Record {
     /// `None` when no version was ever committed.
@@ -216,7 +218,8 @@ impl Record {
         }
     }
 
-    /// The encoding of the record for the store. All of its blocks in the log must have been written.
+    /// The encoding of the record for the store. All of its blocks in the log must have been
+    /// written.
     pub(crate) fn stored(&self) -> StoredRecord {
         let stored = |version: &Option<Arc<Version>>| version.as_deref().map(StoredVersion::of);
         StoredRecord {
@@ -422,7 +425,8 @@ pub(crate) fn encode_target(chain: ChainId) -> Vec<u8> {
     codec::encode(&StoredTarget { chain })
 }
 
-/// No disk ever writes this many batches. Because of this limit, the numbers that follow cannot overflow.
+/// No disk ever writes this many batches. Because of this limit, the numbers that follow cannot
+/// overflow.
 const LOG_NUMBER_MAX: u64 = 1 << 62;
 
 pub(crate) fn decode_log_start(bytes: &[u8]) -> Result<LogStart, DecodeError> {

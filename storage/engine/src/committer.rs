@@ -1,15 +1,18 @@
-//! Writes the log. Changes are queued in order, and a batch of them becomes durable at once (group commit): first the
-//! data of all groups that they changed is synced, then one batch is appended to the log, then the waiting callers are
-//! notified (E4).
+//! Writes the log. Changes are queued in order, and a batch of them becomes durable at once (group
+//! commit): first the data of all groups that they changed is synced, then one batch is appended to
+//! the log, then the waiting callers are notified (E4).
 //!
-//! There are two tasks, so that the data of the next batch becomes durable while the log is written: `gather` takes
-//! changes from the queue and syncs groups, `write` appends to the log. While a batch waits for the log, queued changes
-//! that need no sync are added to it. This leads to fewer, larger writes.
+//! There are two tasks, so that the data of the next batch becomes durable while the log is
+//! written: `gather` takes changes from the queue and syncs groups, `write` appends to the log.
+//! While a batch waits for the log, queued changes that need no sync are added to it. This leads to
+//! fewer, larger writes.
 //!
-//! Changes that no caller waits for (commits, W6) are written with the next batch, or alone after a short delay.
+//! Changes that no caller waits for (commits, W6) are written with the next batch, or alone after a
+//! short delay.
 //!
-//! Each change holds the record that it replaces, and thereby its slots, until the batch is durable (E5). After a
-//! failure the record is held permanently, because it is unknown what the disk refers to.
+//! Each change holds the record that it replaces, and thereby its slots, until the batch is durable
+//! (E5). After a failure the record is held permanently, because it is unknown what the disk refers
+//! to.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -43,7 +46,8 @@ const BATCH_LENGTH_MAX: usize = 4096;
 /// The maximum size of a batch, unless a single entry is larger. Never more than half a segment.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 
-/// The maximum number of queued changes that no caller waits for. They use memory, and slots that cannot be reused yet.
+/// The maximum number of queued changes that no caller waits for. They use memory, and slots that
+/// cannot be reused yet.
 const QUEUE_LENGTH_MAX: usize = 8192;
 /// The maximum number of bytes of such changes.
 const QUEUE_BYTES_MAX: u64 = 8 << 20;
@@ -53,7 +57,8 @@ pub(crate) struct Entry {
     pub(crate) encoded: Vec<u8>,
     /// Blocks that are written into the log with this entry.
     pub(crate) payload: Option<(Arc<LogData>, SharedBuf)>,
-    /// The new values of the changed records. Empty for entries that only describe where blocks are.
+    /// The new values of the changed records. Empty for entries that only describe where blocks
+    /// are.
     pub(crate) after: Vec<(RecordKey, RecordValue)>,
     /// The group whose data must be durable before this entry is written.
     pub(crate) dirty: Option<GroupId>,
@@ -106,12 +111,14 @@ struct Queue {
     closing: bool,
     /// Whether the task that takes items from the queue has ended.
     ended: bool,
-    /// The changes of failed batches. They are held permanently, because the disk may still refer to what they replace.
+    /// The changes of failed batches. They are held permanently, because the disk may still refer
+    /// to what they replace.
     never_released: Vec<Entry>,
 }
 
 impl Queue {
-    /// Moves items from the front of the queue to a batch, up to the first one that is not wanted or does not fit.
+    /// Moves items from the front of the queue to a batch, up to the first one that is not wanted
+    /// or does not fit.
     fn take(&mut self, batch: &mut Batch, bytes_max: u64, wanted: impl Fn(&Item) -> bool) {
         while batch.items.len() < BATCH_LENGTH_MAX
             && let Some(item) = self.items.front()
@@ -149,7 +156,8 @@ struct Batch {
     bytes: u64,
 }
 
-/// The queue and the tasks that process it. Dropping it stops the tasks without writing anything more.
+/// The queue and the tasks that process it. Dropping it stops the tasks without writing anything
+/// more.
 pub(crate) struct Committer {
     shared: Arc<CommitQueue>,
     tasks: Mutex<Vec<Task<()>>>,
@@ -347,14 +355,15 @@ impl CommitQueue {
             Ok(()) => self.append(&mut entries).await,
             Err(error) => Err(error),
         };
-        // Release the permit first, so that the next batch includes what is already queued before the callers notified
-        // below queue more.
+        // Release the permit first, so that the next batch includes what is already queued before
+        // the callers notified below queue more.
         drop(permit);
         if result.is_err() {
             self.slots.freeze();
             self.queue.lock().never_released.append(&mut entries);
         }
-        // Free the slots before notifying the callers: a caller that waited for a flush expects free slots.
+        // Free the slots before notifying the callers: a caller that waited for a flush expects
+        // free slots.
         drop(entries);
         self.queue.lock().in_flight -= count;
         for sender in waiting {
@@ -376,13 +385,15 @@ impl CommitQueue {
             appended.map_err(|error| self.health.fail(format!("cannot write the log: {error}")))?;
         self.handle_durable(entries, &appended);
         if self.log.fill().is_full() {
-            // The checkpoint is needed even if no update waits for log space, because changes that need none continue.
+            // The checkpoint is needed even if no update waits for log space, because changes that
+            // need none continue.
             self.checkpointer.wake.notify_one();
         }
         Ok(())
     }
 
-    /// Handles a durable batch: sets the new locations of its blocks, and passes its records to the next checkpoint.
+    /// Handles a durable batch: sets the new locations of its blocks, and passes its records to the
+    /// next checkpoint.
     fn handle_durable(&self, entries: &mut [Entry], appended: &Appended) {
         let mut at = appended.payload_at;
         let mut changes = Vec::with_capacity(entries.len());
@@ -393,8 +404,8 @@ impl CommitQueue {
             }
             changes.append(&mut entry.after);
         }
-        // This must happen before the replaced records are dropped: the checkpointer determines which segments are
-        // still needed.
+        // This must happen before the replaced records are dropped: the checkpointer determines
+        // which segments are still needed.
         self.checkpointer.add(changes, appended);
     }
 }

@@ -1,11 +1,12 @@
 //! The files of one disk, for slots and for the log, behind one trait.
 //!
-//! `uring` and `direct` are the real implementations, `mem` models the effects of a power failure, and `faulty` makes
-//! any of them fail. All of them pass `conformance`.
+//! `uring` and `direct` are the real implementations, `mem` models the effects of a power failure,
+//! and `faulty` makes any of them fail. All of them pass `conformance`.
 //!
-//! Contract: offsets, lengths and memory addresses are multiples of `DEVICE_BLOCK_BYTES`. A write is durable once a
-//! `sync` of its file, which was started after the write ended, has succeeded. A file exists durably once `create` has
-//! returned. An operation owns its buffer until it ends, even if its future is dropped.
+//! Contract: offsets, lengths and memory addresses are multiples of `DEVICE_BLOCK_BYTES`. A write
+//! is durable once a `sync` of its file, which was started after the write ended, has succeeded. A
+//! file exists durably once `create` has returned. An operation owns its buffer until it ends, even
+//! if its future is dropped.
 
 pub mod direct;
 pub mod faulty;
@@ -105,8 +106,8 @@ pub trait Device: Debug + Send + Sync + 'static {
     /// Creates an empty file, durably.
     async fn create(&self, id: FileId) -> io::Result<()>;
 
-    /// Extends a file to at least `bytes` and allocates space for them on the disk. The content of new bytes is
-    /// undefined. Durable after the next `sync`.
+    /// Extends a file to at least `bytes` and allocates space for them on the disk. The content of
+    /// new bytes is undefined. Durable after the next `sync`.
     async fn reserve(&self, id: FileId, bytes: u64) -> io::Result<()>;
 
     /// Deletes a file.
@@ -115,8 +116,8 @@ pub trait Device: Debug + Send + Sync + 'static {
     /// Reads from `offset` until `buf` is full.
     async fn read(&self, id: FileId, offset: u64, buf: RegisteredBuf) -> io::Result<RegisteredBuf>;
 
-    /// Performs reads at the same time. Returns for each its own buffer, if it had one. Not every device can read into memory of another
-    /// process (`Unsupported`).
+    /// Performs reads at the same time. Returns for each its own buffer, if it had one. Not every
+    /// device can read into memory of another process (`Unsupported`).
     ///
     /// # Errors
     /// When the result of none of them is known.
@@ -141,8 +142,8 @@ pub trait Device: Debug + Send + Sync + 'static {
     /// Makes all completed writes durable.
     async fn sync(&self, id: FileId) -> io::Result<()>;
 
-    /// Announces several operations. They may be delayed until the matching `release`, so that they are submitted
-    /// together.
+    /// Announces several operations. They may be delayed until the matching `release`, so that they
+    /// are submitted together.
     fn hold(&self) {}
 
     /// See `hold`.
@@ -187,9 +188,9 @@ pub(crate) async fn open(
     Ok(Arc::new(DirectDevice::new(env, files, depth)))
 }
 
-/// Waits until the writes of a killed process have ended. The kernel ends a process without waiting for operations that
-/// its ring has submitted, and these could overwrite data that is written from now on. Such a ring holds the lock on
-/// `dir` until its last operation has ended.
+/// Waits until the writes of a killed process have ended. The kernel ends a process without waiting
+/// for operations that its ring has submitted, and these could overwrite data that is written from
+/// now on. Such a ring holds the lock on `dir` until its last operation has ended.
 pub(crate) async fn last_writes(env: &Env, dir: &Path, limit: Duration) -> io::Result<File> {
     let lock = File::open(dir)?;
     let deadline = env.now() + limit;
@@ -250,7 +251,8 @@ mod tests {
         assert!(early.is_err(), "two rings write to one disk");
         before.close().await;
         next.await.unwrap().close().await;
-        // A device that is dropped without `close` releases the lock as well, once the kernel has cleaned up its ring.
+        // A device that is dropped without `close` releases the lock as well, once the kernel has
+        // cleaned up its ring.
         let left = open(&env, dir.path(), &config).await.unwrap();
         drop(left);
         open(&env, dir.path(), &config).await.unwrap().close().await;

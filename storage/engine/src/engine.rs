@@ -1,11 +1,13 @@
 //! The engine of one disk: its public interface. `update` and `read` handle the bytes.
 //!
-//! The state in memory is authoritative: `State` contains every record, under one lock that is never held across I/O.
-//! The committer writes records in the order in which they change there. An update is visible as pending as soon as its
-//! data is written, and it is acknowledged when it is durable in the log.
+//! The state in memory is authoritative: `State` contains every record, under one lock that is
+//! never held across I/O. The committer writes records in the order in which they change there. An
+//! update is visible as pending as soon as its data is written, and it is acknowledged when it is
+//! durable in the log.
 //!
-//! The replica, which uses the engine, serializes the updates of a chunk. If two updates run concurrently nevertheless,
-//! the later one becomes the pending version, and neither contains a mixture of both.
+//! The replica, which uses the engine, serializes the updates of a chunk. If two updates run
+//! concurrently nevertheless, the later one becomes the pending version, and neither contains a
+//! mixture of both.
 
 mod channels;
 mod compact;
@@ -91,7 +93,8 @@ pub struct UpdateRequest {
     pub chunk_size: u32,
     /// The change.
     pub change: Change,
-    /// The version that the update creates. The engine does not check it; the replica decides which version may follow.
+    /// The version that the update creates. The engine does not check it; the replica decides which
+    /// version may follow.
     pub update_version: ChunkVersion,
     /// The chain version under which it is made.
     pub chain_version: ChainVersion,
@@ -99,7 +102,8 @@ pub struct UpdateRequest {
     pub tag: Option<UpdateTag>,
     /// The bytes of a write or replacement.
     pub payload: Option<SharedBuf>,
-    /// The checksum of the payload. The caller has verified it. The engine compares it again where this costs nothing.
+    /// The checksum of the payload. The caller has verified it. The engine compares it again where
+    /// this costs nothing.
     pub payload_checksum: Checksum,
 }
 
@@ -134,8 +138,8 @@ pub struct ReadOut {
     pub version: ChunkVersion,
 }
 
-/// The chunks of one disk. Clones share the same engine. Call `close` before dropping it; otherwise the next opening
-/// recovers it as after a crash.
+/// The chunks of one disk. Clones share the same engine. Call `close` before dropping it; otherwise
+/// the next opening recovers it as after a crash.
 #[derive(Clone)]
 pub struct Engine {
     inner: Arc<Inner>,
@@ -154,7 +158,8 @@ pub(crate) struct Inner {
     pub(crate) store: Arc<dyn MetaStore>,
     /// How long the record store may take to answer.
     pub(crate) store_limit: Duration,
-    /// Updates that change at most this many bytes are written into the log together with their data.
+    /// Updates that change at most this many bytes are written into the log together with their
+    /// data.
     pub(crate) small_update_bytes: u32,
     /// Limits the number of blocks that updates build in memory at the same time.
     build_permits: Semaphore,
@@ -180,7 +185,8 @@ impl std::fmt::Debug for Engine {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // Dropping the records frees all slots. The groups must not be deleted as if they were empty.
+        // Dropping the records frees all slots. The groups must not be deleted as if they were
+        // empty.
         self.slots.freeze();
     }
 }
@@ -337,8 +343,8 @@ impl Engine {
         Ok(record.map(|record| record.meta(key.chunk)))
     }
 
-    /// The metadata of the chunks of a target in order, starting at `from`. Includes version floors and chunks that
-    /// have only a pending version.
+    /// The metadata of the chunks of a target in order, starting at `from`. Includes version floors
+    /// and chunks that have only a pending version.
     ///
     /// # Errors
     /// `UnknownTarget`, `Failed`.
@@ -378,7 +384,8 @@ impl Engine {
         Ok(chunks.map(|(id, record)| record.meta(id)).collect())
     }
 
-    /// Index and length of the highest committed chunk of a file that has bytes. An empty one says nothing about the length of the file.
+    /// Index and length of the highest committed chunk of a file that has bytes. An empty one says
+    /// nothing about the length of the file.
     ///
     /// # Errors
     /// `UnknownTarget`, `Failed`.
@@ -411,7 +418,8 @@ impl Engine {
         self.inner.slots.space()
     }
 
-    /// Asks the file system how much space it has left. If it does not say, the last measurement stays.
+    /// Asks the file system how much space it has left. If it does not say, the last measurement
+    /// stays.
     pub async fn measure_space(&self) {
         if let Err(error) = self.inner.slots.measure(self.inner.env.now()).await {
             tracing::debug!(%error, "cannot determine the free space of a disk");
@@ -428,7 +436,8 @@ impl Engine {
         self.inner.state.lock().cached_bytes()
     }
 
-    /// Bytes of the slots that a target uses, without those of data sets; 0 for a target that is not on this disk.
+    /// Bytes of the slots that a target uses, without those of data sets; 0 for a target that is
+    /// not on this disk.
     pub fn used_by(&self, target: TargetId) -> u64 {
         let state = self.inner.state.lock();
         state
@@ -447,8 +456,8 @@ impl Engine {
         drop(self.inner.health.fail(reason.to_owned()));
     }
 
-    /// Checks the invariants: exactly the slots in use are marked as used, no slot is shared by two chunks, and lengths
-    /// fit.
+    /// Checks the invariants: exactly the slots in use are marked as used, no slot is shared by two
+    /// chunks, and lengths fit.
     ///
     /// # Errors
     /// A description of each violation.
@@ -471,9 +480,9 @@ impl Engine {
         self.inner.slots.device().uses_threads()
     }
 
-    /// Collects device operations until the returned guard is dropped, and then submits them together: submitting eight
-    /// operations costs as much as submitting one. Hold the guard only while starting operations, never while waiting
-    /// for them.
+    /// Collects device operations until the returned guard is dropped, and then submits them
+    /// together: submitting eight operations costs as much as submitting one. Hold the guard only
+    /// while starting operations, never while waiting for them.
     pub fn hold(&self) -> Held<'_> {
         let device = &**self.inner.slots.device();
         device.hold();
@@ -487,7 +496,8 @@ impl Engine {
                 maintenance.stop().await;
             }
             self.inner.committer.close().await;
-            // After a checkpoint the next opening has nothing to replay. If it fails, everything is still in the log.
+            // After a checkpoint the next opening has nothing to replay. If it fails, everything is
+            // still in the log.
             if let Err(error) = self.inner.checkpointer.run(&self.inner.log).await {
                 tracing::warn!(%error, "closing the disk without a final checkpoint");
             }
@@ -550,8 +560,8 @@ impl NewRecord {
 }
 
 impl Inner {
-    /// Changes a record in memory and passes the change to the committer. The caller holds the lock of `state`, so that
-    /// both see the changes in the same order.
+    /// Changes a record in memory and passes the change to the committer. The caller holds the lock
+    /// of `state`, so that both see the changes in the same order.
     pub(crate) fn install(
         &self,
         state: &mut State,

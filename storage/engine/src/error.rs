@@ -170,7 +170,8 @@ pub enum OpenError {
         /// Why.
         reason: String,
     },
-    /// Records and files contradict each other. The disk is not used until an operator has examined it (E6).
+    /// Records and files contradict each other. The disk is not used until an operator has examined
+    /// it (E6).
     #[error("the disk contradicts itself in {count} places, first: {}", problems.join("; "))]
     Inconsistent {
         /// How many contradictions there are.

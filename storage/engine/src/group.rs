@@ -1,7 +1,7 @@
 //! Where chunks lie: size classes, groups of 256 slots, and the positions of slots.
 //!
-//! The size of a slot is a power of two, from 64 KiB to 64 MiB. A group is a file of 256 slots of one size class. The
-//! slot with index `i` starts at byte `i * slot size`.
+//! The size of a slot is a power of two, from 64 KiB to 64 MiB. A group is a file of 256 slots of
+//! one size class. The slot with index `i` starts at byte `i * slot size`.
 
 use std::fmt;
 
@@ -13,8 +13,9 @@ use types::{
 /// Slots in a group.
 pub(crate) const SLOTS_PER_GROUP: u16 = 256;
 
-/// The unit of checksums and of writes: every write starts at the start of a block and is padded with zeros to the end
-/// of a block. A power of two, and a multiple of the device's logical block size.
+/// The unit of checksums and of writes: every write starts at the start of a block and is padded
+/// with zeros to the end of a block. A power of two, and a multiple of the device's logical block
+/// size.
 pub const BLOCK_BYTES: u32 = 4096;
 
 /// The alignment of reads, writes and their buffers.
@@ -45,8 +46,8 @@ impl SizeClass {
         Self::all().find(|class| class.slot_bytes() >= length)
     }
 
-    /// The class of a chunk with `length` bytes. A chunk of the namespace's log will be filled, so it
-    /// gets its whole slot at once, and is not copied as it grows.
+    /// The class of a chunk with `length` bytes. A chunk of the namespace's log will be filled, so
+    /// it gets its whole slot at once, and is not copied as it grows.
     pub(crate) fn of_chunk(chunk: ChunkId, length: u32) -> Option<Self> {
         if is_log(chunk.inode) {
             Self::holding(length.max(LOG_CHUNK_SIZE))

@@ -1,5 +1,5 @@
-//! Whether the disk may be used. The first failed write or sync takes it out of service until it is opened again (E10),
-//! because only then is it known what the disk contains.
+//! Whether the disk may be used. The first failed write or sync takes it out of service until it is
+//! opened again (E10), because only then is it known what the disk contains.
 
 use std::sync::OnceLock;
 

@@ -1,9 +1,9 @@
 //! The chunk engine: keeps the chunks of one disk, safely through crashes and loss of power.
 //!
-//! Chunks lie in slots of preallocated group files. One record per chunk describes where its bytes lie, its versions
-//! and its length. Committed bytes are never overwritten: an update writes its data elsewhere, makes it durable, and
-//! then writes one record.
-//! Invariant: the engine stores a chain version but knows no chain, peer or socket.
+//! Chunks lie in slots of preallocated group files. One record per chunk describes where its bytes
+//! lie, its versions and its length. Committed bytes are never overwritten: an update writes its
+//! data elsewhere, makes it durable, and then writes one record. Invariant: the engine stores a
+//! chain version but knows no chain, peer or socket.
 
 #![warn(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 #![cfg_attr(

@@ -1,14 +1,15 @@
-//! The log of a disk: every change of a record, and the data of small updates. It is written in batches, each of which
-//! becomes durable as a whole.
+//! The log of a disk: every change of a record, and the data of small updates. It is written in
+//! batches, each of which becomes durable as a whole.
 //!
-//! The log consists of segment files of equal size that are reused in a cycle. Each use of a file as a segment gets a
-//! new segment number, which is never used again. Every batch contains this number, so that batches left over from an
-//! earlier use of the file are recognized. A file is filled with zeros when it is created: later writes then change no
-//! metadata of the file system, and a sync costs one flush of the device.
+//! The log consists of segment files of equal size that are reused in a cycle. Each use of a file
+//! as a segment gets a new segment number, which is never used again. Every batch contains this
+//! number, so that batches left over from an earlier use of the file are recognized. A file is
+//! filled with zeros when it is created: later writes then change no metadata of the file system,
+//! and a sync costs one flush of the device.
 //!
-//! A segment is needed while an `Arc<Segment>` of it exists. The log itself holds the segments that a replay would
-//! read. Every `LogData`, the location of blocks that have not been folded into their slots yet, holds its segment.
-//! When the last `Arc` is dropped, the file can be reused.
+//! A segment is needed while an `Arc<Segment>` of it exists. The log itself holds the segments that
+//! a replay would read. Every `LogData`, the location of blocks that have not been folded into
+//! their slots yet, holds its segment. When the last `Arc` is dropped, the file can be reused.
 
 pub(crate) mod batch;
 pub(crate) mod entry;
@@ -37,11 +38,13 @@ use crate::{
 
 /// The number of segments that the log is divided into.
 const SEGMENT_COUNT: u64 = 16;
-/// A segment must hold the largest batch with one entry: the checksums of a chunk of 64 MiB, or a small update.
+/// A segment must hold the largest batch with one entry: the checksums of a chunk of 64 MiB, or a
+/// small update.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 256 << 10;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// The number of files that are created at the start, so that chunks can still be removed when the file system is full:
-/// one is being written, one waits to be folded, and one is needed for folding.
+/// The number of files that are created at the start, so that chunks can still be removed when the
+/// file system is full: one is being written, one waits to be folded, and one is needed for
+/// folding.
 const FILES_MIN: u64 = 3;
 /// Files are filled with zeros in writes of this size.
 const ZERO_PIECE_BYTES: u64 = 1 << 20;
@@ -131,10 +134,11 @@ struct Segments {
     free: VecDeque<u32>,
     /// The number of files that have the current segment size.
     files: u64,
-    /// The maximum number of such files. Never below `FILES_MIN`: with fewer files nothing could be folded, and updates
-    /// that wait for folding would wait forever.
+    /// The maximum number of such files. Never below `FILES_MIN`: with fewer files nothing could be
+    /// folded, and updates that wait for folding would wait forever.
     files_max: u64,
-    /// Larger than the number of every existing file. A `u64`, so that it can exceed the largest file number.
+    /// Larger than the number of every existing file. A `u64`, so that it can exceed the largest
+    /// file number.
     next_file: u64,
     next_segment: u64,
     next_batch: u64,
@@ -151,8 +155,8 @@ struct Segments {
 }
 
 impl Segments {
-    /// Makes a file available that is no longer in use. Removes it instead when the log has more files than it may
-    /// have.
+    /// Makes a file available that is no longer in use. Removes it instead when the log has more
+    /// files than it may have.
     fn release_file(&mut self, file: u32) {
         if self.files > self.files_max {
             self.files -= 1;
@@ -185,9 +189,9 @@ pub(crate) struct LogParts {
 }
 
 impl Log {
-    /// Opens a log that continues in a new segment. Also returns the existing segments by number. The caller must hold
-    /// those that contain needed blocks until it has created the `LogData` of these blocks. The others become free when
-    /// they are dropped.
+    /// Opens a log that continues in a new segment. Also returns the existing segments by number.
+    /// The caller must hold those that contain needed blocks until it has created the `LogData` of
+    /// these blocks. The others become free when they are dropped.
     pub(crate) fn new(parts: LogParts) -> (Self, BTreeMap<u64, Arc<Segment>>) {
         let segment_bytes = segment_bytes(parts.log_bytes);
         let sizes: BTreeMap<u32, u64> = parts.files.iter().copied().collect_tree();
@@ -244,7 +248,8 @@ impl Log {
         (log, found)
     }
 
-    /// Creates files until the log has its minimum number of them. Files of another size do not count.
+    /// Creates files until the log has its minimum number of them. Files of another size do not
+    /// count.
     ///
     /// # Errors
     /// When there is not enough space for them, for example because files of another size take it.
@@ -279,9 +284,9 @@ impl Log {
         state.files_max.saturating_sub(state.files) * self.0.segment_bytes
     }
 
-    /// How many blocks may be moved to the end of the log. They fit into the existing files, even when half of each
-    /// segment remains unused behind its last batch. At least half a segment may always be moved, unless the file
-    /// system is known to have no space for another file.
+    /// How many blocks may be moved to the end of the log. They fit into the existing files, even
+    /// when half of each segment remains unused behind its last batch. At least half a segment may
+    /// always be moved, unless the file system is known to have no space for another file.
     pub(crate) fn movable_blocks(&self) -> u64 {
         let capacity = u64::from(self.segment_blocks());
         let state = self.0.state.lock();
@@ -321,8 +326,8 @@ impl Log {
         }
     }
 
-    /// Releases the segments that a replay no longer needs, because the record store contains everything before
-    /// `start`.
+    /// Releases the segments that a replay no longer needs, because the record store contains
+    /// everything before `start`.
     pub(crate) fn release_before(&self, start: LogStart) {
         let released = {
             let mut state = self.0.state.lock();
@@ -453,7 +458,8 @@ impl Log {
         let file = FileId::Log(number);
         self.0.device.create(file).await?;
         if let Err(error) = self.fill_with_zeros(file).await {
-            // An incomplete file only wastes space. If it cannot be removed now, the next opening removes it.
+            // An incomplete file only wastes space. If it cannot be removed now, the next opening
+            // removes it.
             if let Err(error) = self.0.device.remove(file).await {
                 tracing::warn!(%error, %file, "cannot remove an incomplete file of the log");
             }
@@ -482,7 +488,8 @@ impl Log {
         device.sync(file).await
     }
 
-    /// Removes unneeded files. Then creates a file in advance when no free one is left and the log may still grow.
+    /// Removes unneeded files. Then creates a file in advance when no free one is left and the log
+    /// may still grow.
     pub(crate) async fn grow_ahead(&self) -> io::Result<()> {
         if let Err(error) = self.remove_files().await {
             tracing::warn!(%error, "cannot remove an unneeded file of the log before the disk is opened again");

@@ -1,7 +1,7 @@
 //! An ordered store of records with atomic, durable batches, behind one trait.
 //!
-//! `fjall` is the real implementation; `mem` models the effects of a power failure. The store handles only bytes;
-//! `chunk_meta` defines their meaning.
+//! `fjall` is the real implementation; `mem` models the effects of a power failure. The store
+//! handles only bytes; `chunk_meta` defines their meaning.
 
 pub mod fjall;
 pub mod mem;
@@ -28,8 +28,8 @@ pub struct MetaStoreError {
 /// The records of one disk.
 #[async_trait]
 pub trait MetaStore: Debug + Send + Sync + 'static {
-    /// Calls `visit` for every record whose key starts with `prefix`, in the order of keys. Blocks: not for async
-    /// threads.
+    /// Calls `visit` for every record whose key starts with `prefix`, in the order of keys. Blocks:
+    /// not for async threads.
     ///
     /// # Errors
     /// When records cannot be read.
@@ -41,8 +41,9 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
     /// When it cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetaStoreError>;
 
-    /// Applies either all changes or none. Their keys must differ. They are durable on return. Must not be called
-    /// concurrently. After an error the store rejects all writes until it is opened again.
+    /// Applies either all changes or none. Their keys must differ. They are durable on return. Must
+    /// not be called concurrently. After an error the store rejects all writes until it is opened
+    /// again.
     async fn write(&self, changes: Vec<RecordChange>) -> Result<(), MetaStoreError>;
 
     /// Waits for running operations and closes the store.

@@ -1,10 +1,12 @@
 //! Opens a disk: combines the log and the record store into the state in memory.
 //!
-//! 1. Find the position from which the log must be replayed. It is in the record store. A disk without it is new.
+//! 1. Find the position from which the log must be replayed. It is in the record store. A disk
+//!    without it is new.
 //! 2. Read the log from there (`log::replay`) and apply its entries (`recovery`).
 //! 3. Mark the slots that records refer to as used. All others are free.
 //! 4. Sync the log. The previous process may have been killed before it could sync what was read.
-//! 5. Write the replayed changes into the record store, so that the next opening need not replay them again.
+//! 5. Write the replayed changes into the record store, so that the next opening need not replay
+//!    them again.
 
 pub(crate) mod recovery;
 
@@ -77,7 +79,8 @@ pub(crate) struct DiskContents {
     health: Arc<Health>,
     log: Log,
     pub(crate) log_files: Vec<u32>,
-    /// The number of log segments that were read, and of entries that were not yet in the record store.
+    /// The number of log segments that were read, and of entries that were not yet in the record
+    /// store.
     pub(crate) log_segments: usize,
     pub(crate) log_entries: usize,
     pub(crate) rebuilt: Rebuilt,
@@ -202,8 +205,9 @@ pub(crate) async fn read(
     })
 }
 
-/// Syncs the log files that were read. A killed process may leave batches that can be read but are not durable, so the
-/// next power failure could remove them. Nothing may be based on them before this sync.
+/// Syncs the log files that were read. A killed process may leave batches that can be read but are
+/// not durable, so the next power failure could remove them. Nothing may be based on them before
+/// this sync.
 async fn sync_log(device: &Arc<dyn Device>, files: &[u32]) -> Result<(), OpenError> {
     let synced = files.iter().map(|&file| device.sync(FileId::Log(file)));
     let synced = try_join_all(synced).await;
@@ -212,7 +216,8 @@ async fn sync_log(device: &Arc<dyn Device>, files: &[u32]) -> Result<(), OpenErr
 
 type OpenedLog = (Log, Vec<(LogEntry, LogRef)>, BTreeMap<u64, Arc<Segment>>);
 
-/// Reads the log. Also returns the entries that are not yet in the record store, and the segments that were found.
+/// Reads the log. Also returns the entries that are not yet in the record store, and the segments
+/// that were found.
 async fn read_log(
     device: &Arc<dyn Device>,
     config: &EngineConfig,
@@ -257,8 +262,8 @@ impl DiskFiles {
 /// The position from which the log must be replayed. Initializes a new disk.
 ///
 /// # Errors
-/// When something cannot be read. Also when there are files but no records: such a disk is not new, and must not be
-/// opened as an empty one.
+/// When something cannot be read. Also when there are files but no records: such a disk is not new,
+/// and must not be opened as an empty one.
 async fn find_start(
     env: &Env,
     device: &Arc<dyn Device>,

@@ -1,10 +1,12 @@
-//! Slots in use. A slot is in use while an `Arc<Slot>` of it exists. When the last one is dropped, the slot is free.
+//! Slots in use. A slot is in use while an `Arc<Slot>` of it exists. When the last one is dropped,
+//! the slot is free.
 //!
-//! This implements rule E5: a record in memory holds its slots, a reader holds the slot that it reads, and the
-//! committer holds a replaced record until its replacement is durable.
+//! This implements rule E5: a record in memory holds its slots, a reader holds the slot that it
+//! reads, and the committer holds a replaced record until its replacement is durable.
 //!
-//! Invariant: while a slot is in use, none of its bytes is written twice (`high_water`). The only exception are blocks
-//! that every version in the slot has in the log (`fold`). So bytes that can be read are never overwritten.
+//! Invariant: while a slot is in use, none of its bytes is written twice (`high_water`). The only
+//! exception are blocks that every version in the slot has in the log (`fold`). So bytes that can
+//! be read are never overwritten.
 
 use std::{
     collections::BTreeSet,
@@ -52,16 +54,17 @@ impl Slot {
         self.position.group.class.slot_bytes()
     }
 
-    /// Whether the group's file may end before the end of this slot after a crash. In this case the file must be synced
-    /// before a record refers to the slot, even when nothing was written to it.
+    /// Whether the group's file may end before the end of this slot after a crash. In this case the
+    /// file must be synced before a record refers to the slot, even when nothing was written to it.
     pub(crate) fn is_beyond_durable(&self) -> bool {
         let allocation = self.pool.0.allocation.lock();
         let durable = allocation.allocator.durable_bytes(self.position.group);
         durable < Some(self.position.end())
     }
 
-    /// Claims the bytes from `from` to `to` for writing. Returns false when some of them have been claimed before. A
-    /// gap between the bytes claimed earlier and `from` can never be claimed later; its blocks lie in the log.
+    /// Claims the bytes from `from` to `to` for writing. Returns false when some of them have been
+    /// claimed before. A gap between the bytes claimed earlier and `from` can never be claimed
+    /// later; its blocks lie in the log.
     pub(crate) fn claim(&self, from: u32, to: u32) -> bool {
         assert!(from <= to && to <= self.bytes(), "claim {from}..{to}");
         let claim = |claimed| (claimed <= from).then_some(to);
@@ -70,7 +73,8 @@ impl Slot {
             .is_ok()
     }
 
-    /// Marks the bytes up to `to` as claimed, because blocks of the log are about to be folded there.
+    /// Marks the bytes up to `to` as claimed, because blocks of the log are about to be folded
+    /// there.
     pub(crate) fn claim_up_to(&self, to: u32) {
         self.high_water.fetch_max(to, Ordering::Relaxed);
     }
@@ -86,7 +90,8 @@ impl Slot {
                 .device
                 .write(self.position.group.into(), start, piece)
         });
-        // Wait for all writes, even when one fails: the slot must not become free while a write is in flight.
+        // Wait for all writes, even when one fails: the slot must not become free while a write is
+        // in flight.
         let results = join_all(writes.collect::<Vec<_>>()).await;
         results.into_iter().collect()
     }
@@ -110,7 +115,8 @@ impl Drop for Slot {
 /// The space usage of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes that chunks may take: those in use, and those that could still be written at the last `measure_space`.
+    /// Bytes that chunks may take: those in use, and those that could still be written at the last
+    /// `measure_space`.
     pub capacity_bytes: u64,
     /// Bytes of all slots in use.
     pub used_bytes: u64,
@@ -135,7 +141,8 @@ pub(crate) struct Limits {
     pub(crate) capacity_bytes: u64,
     /// Bytes of the file system that are reserved for records.
     pub(crate) records_reserve: u64,
-    /// `records_reserve` plus the bytes that the log may still allocate. Changes while the disk is in use.
+    /// `records_reserve` plus the bytes that the log may still allocate. Changes while the disk is
+    /// in use.
     pub(crate) reserve_bytes: Arc<AtomicU64>,
     pub(crate) preallocate_bytes: u64,
 }
@@ -143,7 +150,8 @@ pub(crate) struct Limits {
 /// The maximum number of bytes by which a group grows at a time.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
-/// A refusal is reported at least this long, because a file system can refuse data although it shows free space.
+/// A refusal is reported at least this long, because a file system can refuse data although it
+/// shows free space.
 const REFUSAL_MIN: Duration = Duration::from_secs(5);
 
 /// The purpose of an allocation, which decides the limit that applies to it.
@@ -151,7 +159,8 @@ const REFUSAL_MIN: Duration = Duration::from_secs(5);
 pub(crate) enum Purpose {
     /// For a chunk that has no slot yet.
     NewChunk,
-    /// For a new version of a chunk. Its old slot will be free afterwards. Also for the log of the namespace.
+    /// For a new version of a chunk. Its old slot will be free afterwards. Also for the log of the
+    /// namespace.
     NewVersion,
 }
 
@@ -176,9 +185,11 @@ struct Allocation {
     capacity_bytes: u64,
     /// When an update last found no slot, and its class, until there is space for it.
     refused: Option<(Instant, SizeClass)>,
-    /// Whether the file system had no space for that slot at the last measurement. Free slots of other sizes are then not reported.
+    /// Whether the file system had no space for that slot at the last measurement. Free slots of
+    /// other sizes are then not reported.
     is_exhausted: bool,
-    /// Set after a failure and at shutdown. From then on, slots that are free in memory may still be in use on disk.
+    /// Set after a failure and at shutdown. From then on, slots that are free in memory may still
+    /// be in use on disk.
     frozen: bool,
 }
 
@@ -239,7 +250,8 @@ impl SlotPool {
         }
     }
 
-    /// Determines the capacity: the group files, and what the file system has left for them. Other programs may use it too.
+    /// Determines the capacity: the group files, and what the file system has left for them. Other
+    /// programs may use it too.
     pub(crate) async fn measure(&self, now: Instant) -> io::Result<()> {
         // A file that grows meanwhile would count twice or not at all.
         let _growth = self.0.growth.lock().await;
@@ -272,9 +284,10 @@ impl SlotPool {
         self.0.limits.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Marks the slot as in use that a record refers to; for opening a disk. `high_water` bytes of it are in use. The
-    /// group was synced before the record was written, so its file durably reaches the end of the slot. The file's part
-    /// behind that may not be durable: a process may have been killed before it could sync it.
+    /// Marks the slot as in use that a record refers to; for opening a disk. `high_water` bytes of
+    /// it are in use. The group was synced before the record was written, so its file durably
+    /// reaches the end of the slot. The file's part behind that may not be durable: a process may
+    /// have been killed before it could sync it.
     pub(crate) fn adopt(&self, position: Position, high_water: u32) -> Result<Arc<Slot>, String> {
         let mut allocation = self.0.allocation.lock();
         let allocator = &mut allocation.allocator;
@@ -339,9 +352,9 @@ impl SlotPool {
         allocation.allocator.compaction_candidates()
     }
 
-    /// Allocates a free slot in a group that is in use and not one of `groups`; fails with `NoSpace` when there is
-    /// none. The chunk will use two slots for a moment. This must not take space that updates of existing chunks need,
-    /// so the limit for new chunks applies.
+    /// Allocates a free slot in a group that is in use and not one of `groups`; fails with
+    /// `NoSpace` when there is none. The chunk will use two slots for a moment. This must not take
+    /// space that updates of existing chunks need, so the limit for new chunks applies.
     pub(crate) async fn take_outside(
         &self,
         class: SizeClass,
@@ -432,7 +445,8 @@ impl SlotPool {
         }
     }
 
-    /// Converts an I/O error. A full disk fails only this operation; any other error takes the disk out of service.
+    /// Converts an I/O error. A full disk fails only this operation; any other error takes the disk
+    /// out of service.
     pub(crate) fn failed(&self, class: SizeClass, action: &str, error: &io::Error) -> EngineError {
         if matches!(
             error.kind(),
@@ -461,8 +475,8 @@ impl SlotPool {
         }
     }
 
-    /// From now on no group is deleted: slots now become free because the engine shuts down, although records still
-    /// refer to them.
+    /// From now on no group is deleted: slots now become free because the engine shuts down,
+    /// although records still refer to them.
     pub(crate) fn freeze(&self) {
         self.0.allocation.lock().frozen = true;
     }
@@ -479,8 +493,8 @@ impl SlotPool {
         }
     }
 
-    /// Checks that all slots that records refer to are marked as used. Returns how many more slots are in use, by
-    /// readers and running updates, and the number of groups.
+    /// Checks that all slots that records refer to are marked as used. Returns how many more slots
+    /// are in use, by readers and running updates, and the number of groups.
     pub(crate) fn check(
         &self,
         referenced: &BTreeSet<Position>,
@@ -505,8 +519,8 @@ mod tests {
     use super::*;
     use crate::device::mem::{MemDevice, PowerSwitch};
 
-    /// When the engine shuts down, its slots become free. Their groups must not be deleted, because records refer to
-    /// them.
+    /// When the engine shuts down, its slots become free. Their groups must not be deleted, because
+    /// records refer to them.
     #[tokio::test]
     async fn a_frozen_pool_deletes_no_group() {
         let limits = Limits {

@@ -75,8 +75,8 @@ pub struct CheckReport {
     pub chunks: u64,
     /// The number of slots that records refer to.
     pub slots: u64,
-    /// The number of slots that are held by reads, by updates, and by replaced records whose replacement is not durable
-    /// yet.
+    /// The number of slots that are held by reads, by updates, and by replaced records whose
+    /// replacement is not durable yet.
     pub held_slots: u64,
     /// The number of group files.
     pub groups: u64,
@@ -118,8 +118,8 @@ impl State {
         before
     }
 
-    /// Adds the results of updates to the channel table of a target. Returns the records that have changed. The target
-    /// must exist.
+    /// Adds the results of updates to the channel table of a target. Returns the records that have
+    /// changed. The target must exist.
     pub(crate) fn put_channels(
         &mut self,
         target: TargetId,
@@ -166,7 +166,8 @@ impl State {
         self.all_after(None)
     }
 
-    /// The first chunk after `after` in the order of keys, or the first of all. Skips targets that are being removed.
+    /// The first chunk after `after` in the order of keys, or the first of all. Skips targets that
+    /// are being removed.
     pub(crate) fn after(&self, after: Option<ChunkKey>) -> Option<(ChunkKey, &Record)> {
         let mut chunks = self.all_after(after);
         chunks.find(|(key, _)| !self.targets[&key.target].removing)
@@ -189,8 +190,8 @@ impl State {
         })
     }
 
-    /// Checks that the slots marked as used are those that records refer to and those that are held, and that each
-    /// chunk fits its slot.
+    /// Checks that the slots marked as used are those that records refer to and those that are
+    /// held, and that each chunk fits its slot.
     pub(crate) fn check(&self, slots: &SlotPool, problems: &mut Vec<String>) -> CheckReport {
         let referenced = referenced(self.chunks(), problems);
         let (held_slots, groups) = slots.check(&referenced, problems);
@@ -215,8 +216,8 @@ impl State {
     }
 }
 
-/// The slots that records refer to. Adds an entry to `problems` for each slot that two chunks use and each version that
-/// does not fit its slot.
+/// The slots that records refer to. Adds an entry to `problems` for each slot that two chunks use
+/// and each version that does not fit its slot.
 fn referenced<'a>(
     chunks: impl Iterator<Item = (ChunkKey, &'a Record)>,
     problems: &mut Vec<String>,

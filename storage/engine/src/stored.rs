@@ -1,4 +1,5 @@
-//! The encodings that log entries and records have in common (`docs/internals/format/disk.md`), and the key of a chunk.
+//! The encodings that log entries and records have in common (`docs/internals/format/disk.md`), and
+//! the key of a chunk.
 
 use bytes::Bytes;
 use common::env::WallTime;

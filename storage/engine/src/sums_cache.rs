@@ -1,8 +1,8 @@
 //! Limits the memory for checksums of blocks: the recently used ones stay in memory.
 //!
-//! It contains only committed versions whose checksums are also in the record store, from where they can be loaded
-//! again. The oldest are evicted first, even if they are still in use. This costs one read of the store from time to
-//! time.
+//! It contains only committed versions whose checksums are also in the record store, from where
+//! they can be loaded again. The oldest are evicted first, even if they are still in use. This
+//! costs one read of the store from time to time.
 
 use std::{
     collections::VecDeque,

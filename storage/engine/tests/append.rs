@@ -58,7 +58,8 @@ async fn a_second_pending_append_uses_another_slot() {
             .await
             .unwrap();
     }
-    // The first update was written directly after the committed bytes, so the second one must not be.
+    // The first update was written directly after the committed bytes, so the second one must not
+    // be.
     assert_eq!(engine.positions(key(0)).len(), 2);
     let pending = engine
         .read(key(0), ReadVersion::Pending, 0, CHUNK_SIZE)
@@ -76,7 +77,8 @@ async fn a_hole_before_an_append_reads_as_zeros() {
     let engine = disk.open(&env, config()).await;
     engine.create_target(TARGET, ChainId(1)).await.unwrap();
     for (index, length) in [(0, BLOCK_BYTES), (1, 100)] {
-        // The slot contains old bytes behind the end, because the chunk was truncated to this length.
+        // The slot contains old bytes behind the end, because the chunk was truncated to this
+        // length.
         put(&engine, key(index), 1, 0, &pattern(1, 3 * BLOCK_BYTES)).await;
         let cut = Change::Update(Update::Truncate { length });
         apply(&engine, key(index), 2, cut, &[]).await.unwrap();

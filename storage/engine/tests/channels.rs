@@ -1,4 +1,5 @@
-//! The table of client channels is as durable as the committed versions, and it is the same after every opening.
+//! The table of client channels is as durable as the committed versions, and it is the same after
+//! every opening.
 
 use std::collections::BTreeSet;
 
@@ -189,8 +190,8 @@ async fn channels_belong_to_one_target_and_are_removed_with_it() {
     }
 }
 
-/// When the table is full, the half that was committed the longest ago is removed, by a running engine and by every
-/// replay.
+/// When the table is full, the half that was committed the longest ago is removed, by a running
+/// engine and by every replay.
 #[tokio::test]
 async fn the_table_is_bounded() {
     const CHANNELS_MAX: u64 = 32_768;

@@ -1,4 +1,5 @@
-//! The offline check finds all problems, changes nothing, and repairs no more than it is allowed to.
+//! The offline check finds all problems, changes nothing, and repairs no more than it is allowed
+//! to.
 
 use std::{
     collections::BTreeMap,
@@ -143,7 +144,8 @@ async fn all_contradictory_records_are_listed() {
             .filter(|key| key[0] == b'C')
             .cloned()
             .collect();
-        // Thirty records cannot be decoded, one refers to the slot of another chunk, and one has lost its checksums.
+        // Thirty records cannot be decoded, one refers to the slot of another chunk, and one has
+        // lost its checksums.
         for key in &chunks[..30] {
             records.insert(key.clone(), vec![0xff; 7]);
         }
@@ -336,7 +338,8 @@ async fn only_damaged_chunks_are_dropped_and_only_on_request() {
     let (rot, rot_below) = (disk.flip(&engine, 0), disk.flip(&engine, 3));
     engine.close().await;
     drop(engine);
-    // One record cannot be decoded, one chunk is damaged, and one has an intact pending version above the damaged one.
+    // One record cannot be decoded, one chunk is damaged, and one has an intact pending version
+    // above the damaged one.
     let store = FjallStore::open(&disk.env, disk.dir.path(), 1 << 20)
         .await
         .unwrap();

@@ -1,4 +1,5 @@
-//! Groups with few chunks are emptied. Chunks that cannot be moved do not stop compaction or anything else.
+//! Groups with few chunks are emptied. Chunks that cannot be moved do not stop compaction or
+//! anything else.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +38,8 @@ const EIO: i32 = 5;
 /// Longer than the pause before a group that could not be emptied is tried again.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// A device with slow reads or writes of groups. A write continues when its caller is cancelled, as with io_uring.
+/// A device with slow reads or writes of groups. A write continues when its caller is cancelled, as
+/// with io_uring.
 #[derive(Debug)]
 struct SlowDevice {
     env: Env,
@@ -124,7 +126,8 @@ fn group_of(engine: &Engine, index: u32) -> u32 {
     positions.first().unwrap().group.number
 }
 
-/// Waits until this much simulated time has passed. Time would not pass if the engine ran in a loop without pauses.
+/// Waits until this much simulated time has passed. Time would not pass if the engine ran in a loop
+/// without pauses.
 async fn let_pass(env: &Env, time: Duration) {
     let end = env.now() + time;
     until(env, 2 * time, "time passes", async || {
@@ -153,7 +156,8 @@ fn without_reads() -> Faults {
     }
 }
 
-/// Groups that are at least half empty are emptied into the others, while chunks in them are read and changed.
+/// Groups that are at least half empty are emptied into the others, while chunks in them are read
+/// and changed.
 #[tokio::test]
 async fn groups_with_few_chunks_are_emptied_and_deleted() {
     let (env, disk, engine) = engine_with(slot_config()).await;
@@ -301,7 +305,8 @@ fn a_group_that_cannot_be_read_gets_no_chunks() {
         let env = Env::real();
         let disk = MemDisk::new(&env, PowerSwitch::lasting());
         let device = FaultyDevice::new(Arc::new(disk.device.clone()));
-        // The file of the last group ends soon after its last chunk; that of the unreadable group does not.
+        // The file of the last group ends soon after its last chunk; that of the unreadable group
+        // does not.
         let config = EngineConfig {
             preallocate_bytes: u64::from(LAST + 4) * SLOT,
             ..slot_config()

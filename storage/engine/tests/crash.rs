@@ -1,8 +1,10 @@
-//! Power failures at each step of scripted workloads, and at random steps of random ones. Afterwards, acknowledged
-//! updates exist, others exist completely or not at all, and the engine continues from there.
+//! Power failures at each step of scripted workloads, and at random steps of random ones.
+//! Afterwards, acknowledged updates exist, others exist completely or not at all, and the engine
+//! continues from there.
 //!
-//! The power also fails during recovery, several times in a row. A case determines everything: the workload, the last
-//! step, and which sectors of unsynced writes survive. A failed test prints how to run its case alone.
+//! The power also fails during recovery, several times in a row. A case determines everything: the
+//! workload, the last step, and which sectors of unsynced writes survive. A failed test prints how
+//! to run its case alone.
 
 use std::{
     sync::{
@@ -340,8 +342,8 @@ impl TestDisk {
         self.disk.open(&self.env, self.config.clone()).await
     }
 
-    /// Crashes the disk, and lets the power fail again at a step of the recovery, or after it. Returns whether it
-    /// failed during the recovery.
+    /// Crashes the disk, and lets the power fail again at a step of the recovery, or after it.
+    /// Returns whether it failed during the recovery.
     async fn crash_the_recovery(&mut self, step: i64) -> bool {
         let power = PowerSwitch::failing_after(step);
         self.crash(power.clone());
@@ -364,7 +366,8 @@ impl TestDisk {
         interrupted
     }
 
-    /// Opens the disk after the last crash, compares it with the history, and continues from the state found.
+    /// Opens the disk after the last crash, compares it with the history, and continues from the
+    /// state found.
     async fn compare(&mut self) {
         if self.env.random_below(4) == 0 {
             // The state that is found now must survive the next crash.
@@ -407,7 +410,8 @@ impl TestDisk {
     }
 }
 
-/// The commit after an update is written with the next batch. Both survive when the next update has been acknowledged.
+/// The commit after an update is written with the next batch. Both survive when the next update has
+/// been acknowledged.
 #[tokio::test]
 async fn a_commit_becomes_durable_with_the_next_update() {
     let env = Env::seeded(1);
@@ -434,8 +438,8 @@ async fn a_commit_becomes_durable_with_the_next_update() {
     assert_eq!(read_all(&engine, key(1)).await.unwrap(), b"again");
 }
 
-/// A killed process leaves bytes that can be read but are lost in the next power failure. Changes that the next process
-/// bases on them must survive.
+/// A killed process leaves bytes that can be read but are lost in the next power failure. Changes
+/// that the next process bases on them must survive.
 #[test]
 fn state_found_after_a_kill_survives_a_power_failure() {
     for step in 1..60 {
@@ -459,8 +463,8 @@ fn state_found_after_a_kill_survives_a_power_failure() {
                 let disk = disk.kill(&env, PowerSwitch::lasting());
                 let engine = disk.open(&env, config()).await;
                 let found = engine.get(key(0)).unwrap();
-                // The data of this update go into the log. Its slot lies in a file that the previous process may have
-                // grown.
+                // The data of this update go into the log. Its slot lies in a file that the
+                // previous process may have grown.
                 put(&engine, key(1), 1, 0, &pattern(1, 4096)).await;
                 engine.sync().await.unwrap();
                 let disk = disk.crash(&env, PowerSwitch::lasting());

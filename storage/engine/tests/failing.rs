@@ -1,6 +1,6 @@
-//! Makes each operation of the device fail once, in turn. A failed write or sync takes the disk out of service, and
-//! nothing acknowledged is lost. A failed read, or a lack of space, is an error of one request, and the disk stays in
-//! service.
+//! Makes each operation of the device fail once, in turn. A failed write or sync takes the disk out
+//! of service, and nothing acknowledged is lost. A failed read, or a lack of space, is an error of
+//! one request, and the disk stays in service.
 
 use std::{
     io,
@@ -206,7 +206,8 @@ impl Trial {
         ended
     }
 
-    /// Waits until the disk is out of service. Fails when that takes much longer than the watchdog's time limit.
+    /// Waits until the disk is out of service. Fails when that takes much longer than the
+    /// watchdog's time limit.
     async fn failure(&self) -> String {
         for _ in 0..(HANG_SECONDS + 2) * 100 {
             if let Some(reason) = self.engine.failure() {
@@ -229,8 +230,8 @@ impl Trial {
     }
 }
 
-/// Runs `trial` with the first, the second, ... operation failing, until there is no further operation to fail. Repeats
-/// this for every script.
+/// Runs `trial` with the first, the second, ... operation failing, until there is no further
+/// operation to fail. Repeats this for every script.
 fn each_operation_in_turn(kind: Kind, how: How, trial: impl AsyncFn(Trial)) {
     let mut failures = 0;
     for number in 0..scripts().len() {
@@ -282,7 +283,8 @@ fn each_failed_write_or_sync_takes_the_disk_out_of_service_and_loses_nothing() {
             if let Err(error) = ended {
                 assert!(matches!(error, EngineError::Failed { .. }), "{error}");
             }
-            // The fault has ended, but the content of the disk is unknown: nothing works until it is opened again.
+            // The fault has ended, but the content of the disk is unknown: nothing works until it
+            // is opened again.
             let update = request(key(0), 1000, Change::Replace { length: 1 }, b"x");
             assert!(trial.engine.update(update).await.is_err());
             assert!(trial.engine.get(key(0)).is_err() && trial.engine.sync().await.is_err());
@@ -306,7 +308,8 @@ fn each_hanging_write_or_sync_is_found_in_the_watchdogs_time() {
             let took = trial.env.now() - since;
             let limit = Duration::from_secs(HANG_SECONDS);
             assert!(took >= limit, "{took:?}: {reason}");
-            // The watchdog checks four times within the limit, so it may be late by a quarter of it.
+            // The watchdog checks four times within the limit, so it may be late by a quarter of
+            // it.
             let slack = limit / 4 + Duration::from_secs(1);
             assert!(took < limit + slack, "{took:?}");
             trial.disk = trial.disk.crash(&trial.env, PowerSwitch::lasting());
@@ -433,8 +436,8 @@ async fn work(env: &Env, engine: &Engine, history: &History, index: u32) -> u32 
     refused
 }
 
-/// A read of unreadable bytes returns an error. An update of the same chunk either needs none of these bytes or is
-/// refused.
+/// A read of unreadable bytes returns an error. An update of the same chunk either needs none of
+/// these bytes or is refused.
 #[tokio::test]
 async fn an_update_over_unreadable_bytes_succeeds_completely_or_is_refused() {
     let env = Env::real();

@@ -109,7 +109,8 @@ async fn a_failed_write_or_sync_takes_the_disk_out_of_service() {
             matches!(update, Err(EngineError::Failed { .. })),
             "{update:?}"
         );
-        // The fault has ended, but the content of the disk is unknown: nothing works until it is opened again.
+        // The fault has ended, but the content of the disk is unknown: nothing works until it is
+        // opened again.
         device.set(Faults::default());
         assert!(engine.failure().is_some());
         assert!(matches!(
@@ -216,7 +217,8 @@ async fn a_block_behind_the_end_of_the_log_stops_the_disk() {
     disk.store.tamper(|records| {
         let chunk = records.iter_mut().find(|(key, _)| key[0] == b'C');
         let (_, record) = chunk.unwrap();
-        // The last fields are the index of the block in its segment, and that no version is pending.
+        // The last fields are the index of the block in its segment, and that no version is
+        // pending.
         let place = record.len() - 2;
         assert!(record[place] < 64 && record[place + 1] == 0);
         record.truncate(place);

@@ -1,5 +1,5 @@
-//! A flipped bit in a data file is either detected by a read of its block, or it is outside of any content. Tries every
-//! byte of all slots in use, and every byte of the log up to a limit.
+//! A flipped bit in a data file is either detected by a read of its block, or it is outside of any
+//! content. Tries every byte of all slots in use, and every byte of the log up to a limit.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ async fn read(engine: &Engine, index: u32, version: ReadVersion) -> Result<Vec<u
     Ok(read.data.to_vec())
 }
 
-/// Reads both versions of a chunk. Each read must return the right bytes or an error that names the chunk. Returns the
-/// damaged blocks.
+/// Reads both versions of a chunk. Each read must return the right bytes or an error that names the
+/// chunk. Returns the damaged blocks.
 async fn damaged_blocks(engine: &Engine, index: u32, expected: &Expected) -> Vec<u32> {
     let newest = expected.pending.as_ref().unwrap_or(&expected.committed);
     let mut damaged = Vec::new();

@@ -1,5 +1,5 @@
-//! A log that is full of blocks that cannot be folded or read does not exceed its size, and updates continue as soon as
-//! possible.
+//! A log that is full of blocks that cannot be folded or read does not exceed its size, and updates
+//! continue as soon as possible.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,7 +54,8 @@ fn content(index: u32) -> Vec<u8> {
     pattern(u64::from(index), LENGTH)
 }
 
-/// Overwrites the start of a chunk as version 2, which stays pending. Returns false when this takes too long.
+/// Overwrites the start of a chunk as version 2, which stays pending. Returns false when this takes
+/// too long.
 async fn pend(env: &Env, engine: &Engine, index: u32, payload: &[u8]) -> bool {
     let update = engine.update(request(key(index), 2, write_at(0, payload), payload));
     match env.timeout(LIMIT, update).await {
@@ -68,8 +69,8 @@ async fn commit(engine: &Engine, index: u32) {
     committed.await.unwrap();
 }
 
-/// A successor that hangs leaves chunks pending. The log fills up and updates wait. In the meantime, the log must not
-/// be rewritten all the time.
+/// A successor that hangs leaves chunks pending. The log fills up and updates wait. In the
+/// meantime, the log must not be rewritten all the time.
 #[test]
 fn a_log_full_of_pending_chunks_is_not_rewritten() {
     on_a_runtime(async {
@@ -77,8 +78,8 @@ fn a_log_full_of_pending_chunks_is_not_rewritten() {
         let (env, _disk, device, engine) = engine_with(config(), CHUNKS).await;
         let payload = pattern(100, LARGE);
         let mut pended = 0;
-        // Simulated time does not pass while the disk is written all the time. This limit makes the test fail in that
-        // case.
+        // Simulated time does not pass while the disk is written all the time. This limit makes the
+        // test fail in that case.
         device.set(Faults {
             log_bytes_left: Some(16 << 20),
             ..Faults::default()
@@ -256,8 +257,8 @@ fn a_panic_in_the_background_takes_the_disk_out_of_service() {
     });
 }
 
-/// The files of the previous log size cannot be used for the new size. If there is no space for new files, opening the
-/// disk fails instead of waiting forever.
+/// The files of the previous log size cannot be used for the new size. If there is no space for new
+/// files, opening the disk fails instead of waiting forever.
 #[test]
 fn a_log_of_another_size_needs_new_files() {
     on_a_runtime(async {

@@ -7,8 +7,8 @@ use crate::support::{
     CHAIN_VERSION, config, engine_with, key, pattern, read_all, request, slot_config, write_at,
 };
 
-/// New chunks, replacements, overwrites of whole and of partial blocks, and appends at the end of a block and
-/// elsewhere.
+/// New chunks, replacements, overwrites of whole and of partial blocks, and appends at the end of a
+/// block and elsewhere.
 const WRITES: [(u32, u32); 8] = [
     (0, 100_000),
     (0, 131_072),
@@ -33,7 +33,8 @@ async fn supplied_checksums_give_the_same_versions_as_computed_ones() {
     }
 }
 
-/// Writes a part of a chunk, with or without supplied checksums. Returns the result and the new content.
+/// Writes a part of a chunk, with or without supplied checksums. Returns the result and the new
+/// content.
 async fn write(
     engine: &Engine,
     index: u32,

@@ -1,9 +1,9 @@
 //! The states that each chunk may have after an engine was interrupted.
 //!
-//! The history of a chunk is the list of its states. The last one is the newest state that was requested or
-//! acknowledged. An acknowledgement that guarantees durability removes all earlier states. The state that is found
-//! later must be one of the remaining ones. So each acknowledged update exists, and the one in progress exists
-//! completely or not at all.
+//! The history of a chunk is the list of its states. The last one is the newest state that was
+//! requested or acknowledged. An acknowledgement that guarantees durability removes all earlier
+//! states. The state that is found later must be one of the remaining ones. So each acknowledged
+//! update exists, and the one in progress exists completely or not at all.
 
 use std::{
     collections::BTreeMap,
@@ -131,7 +131,8 @@ impl State {
     }
 }
 
-/// Reads the bytes of a version and compares them with the existence, length and checksum in its record.
+/// Reads the bytes of a version and compares them with the existence, length and checksum in its
+/// record.
 async fn content(
     engine: &Engine,
     index: u32,
@@ -156,8 +157,8 @@ async fn content(
     }
 }
 
-/// Checks that the table of channels contains the committed version. All updates in these tests use one channel, with
-/// the version as the sequence number.
+/// Checks that the table of channels contains the committed version. All updates in these tests use
+/// one channel, with the version as the sequence number.
 fn check_channel(engine: &Engine, found: &State, index: u32) {
     let Some(committed) = &found.committed else {
         return;
@@ -223,7 +224,8 @@ impl History {
         chunk.states.last().expect("never empty").1.clone()
     }
 
-    /// Records that an operation was requested that leads to `state`. From now on this state may be found.
+    /// Records that an operation was requested that leads to `state`. From now on this state may be
+    /// found.
     pub(crate) fn ask(&self, index: u32, state: State) {
         let mut chunks = self.chunks.lock();
         let chunk = chunks.get_mut(&index).expect("all chunks are listed");
@@ -277,8 +279,8 @@ impl History {
         self.answers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Compares all chunks with their possible states, and continues the history from what was found. Returns the
-    /// number of chunks with a pending version.
+    /// Compares all chunks with their possible states, and continues the history from what was
+    /// found. Returns the number of chunks with a pending version.
     pub(crate) async fn compare(&self, engine: &Engine) -> u32 {
         let indexes: Vec<u32> = self.chunks.lock().keys().copied().collect();
         let mut pending = 0;

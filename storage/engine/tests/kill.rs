@@ -1,7 +1,7 @@
 //! A process that is killed during updates loses none that it has acknowledged.
 //!
-//! The change that creates each version depends only on the index, the version and the previous length. So the test
-//! knows the content of every version that may be found.
+//! The change that creates each version depends only on the index, the version and the previous
+//! length. So the test knows the content of every version that may be found.
 
 use std::{
     collections::BTreeMap,

@@ -178,8 +178,8 @@ async fn a_real_disk_keeps_its_data_when_it_is_opened_again() {
     }
 }
 
-/// The size of the log can be changed. Blocks in segments of the old size are still folded, and their files are
-/// removed.
+/// The size of the log can be changed. Blocks in segments of the old size are still folded, and
+/// their files are removed.
 #[tokio::test]
 async fn the_size_of_the_log_can_be_changed() {
     const CHUNKS: u32 = 20;

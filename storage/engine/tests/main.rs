@@ -1,4 +1,5 @@
-//! Tests of the engine through its public interface: against a simple map, and through crashes, faults and full disks.
+//! Tests of the engine through its public interface: against a simple map, and through crashes,
+//! faults and full disks.
 
 #![allow(
     clippy::cast_possible_truncation,

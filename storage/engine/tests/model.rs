@@ -1,7 +1,8 @@
 //! Random operations are compared with a simple map, while other tasks read.
 //!
-//! Each version of a chunk gets a unique number and is remembered for a while. A reader compares its result with the
-//! version that the engine names: each read must return data of exactly one version.
+//! Each version of a chunk gets a unique number and is remembered for a while. A reader compares
+//! its result with the version that the engine names: each read must return data of exactly one
+//! version.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +38,8 @@ const READERS: u32 = 3;
 const READS_BETWEEN_RESTS: u32 = 1000;
 /// After this many steps, everything is compared, and the disk is closed and opened again.
 const STEPS_OPEN: u64 = 5000;
-/// The number of versions of a chunk that are remembered. No read takes longer than this many updates.
+/// The number of versions of a chunk that are remembered. No read takes longer than this many
+/// updates.
 const VERSIONS_KEPT: u32 = 50;
 
 #[test]
@@ -280,8 +282,8 @@ impl Readers {
                         }
                         tokio::task::yield_now().await;
                     }
-                    // Simulated time passes only when no task is busy, and the engine waits for time to pass when its
-                    // log is full.
+                    // Simulated time passes only when no task is busy, and the engine waits for
+                    // time to pass when its log is full.
                     shared.env.sleep(Duration::from_millis(1)).await;
                 }
             })

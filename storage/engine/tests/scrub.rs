@@ -23,7 +23,8 @@ const STEP: ScrubBudget = ScrubBudget {
     chunks: 1,
 };
 
-/// Scrubs the whole disk in steps of one chunk. Returns the number of chunks and bytes, and the damages.
+/// Scrubs the whole disk in steps of one chunk. Returns the number of chunks and bytes, and the
+/// damages.
 async fn round(engine: &Engine) -> (u64, u64, Vec<ScrubDamage>) {
     let (mut chunks, mut bytes, mut damages) = (0, 0, Vec::new());
     let mut cursor = None;
@@ -48,8 +49,8 @@ fn corrupt(key: ChunkKey, block: u32) -> ScrubDamage {
     }
 }
 
-/// Flips a bit in every byte of the content of every slot. Each is found with its chunk and block, and nothing else is
-/// reported.
+/// Flips a bit in every byte of the content of every slot. Each is found with its chunk and block,
+/// and nothing else is reported.
 #[tokio::test]
 async fn a_flipped_bit_in_any_byte_of_any_slot_is_found() {
     let (_env, disk, engine) = engine_with(slot_config()).await;
@@ -67,7 +68,8 @@ async fn a_flipped_bit_in_any_byte_of_any_slot_is_found() {
             let found = corrupt(key(index), byte / engine::BLOCK_BYTES);
             let chunk = engine.scrub_chunk(key(index)).await.unwrap();
             assert_eq!(chunk.as_ref(), Some(&found.error), "byte {byte}");
-            // A whole round takes longer, so it runs only at the edges of blocks and for some other bytes.
+            // A whole round takes longer, so it runs only at the edges of blocks and for some other
+            // bytes.
             if byte % 1024 == 0 || byte % 4096 == 4095 {
                 assert_eq!(round(&engine).await.2, [found], "byte {byte}");
             }
@@ -152,7 +154,8 @@ async fn damage_in_a_replaced_version_is_not_reported() {
         let change = Change::Replace { length: 9000 };
         apply(&engine, key(0), 2, change, &content).await.unwrap();
     };
-    // The scrub has chosen the version when the device hangs. Another version is committed when the read fails.
+    // The scrub has chosen the version when the device hangs. Another version is committed when the
+    // read fails.
     let scrub = engine.scrub(None, STEP);
     let mut scrub = std::pin::pin!(scrub);
     device.set(Faults {

@@ -24,7 +24,8 @@ pub(crate) const CHAIN_VERSION: ChainVersion = ChainVersion(3);
 /// The size limit of chunks in tests. It covers several size classes.
 pub(crate) const CHUNK_SIZE: u32 = 256 << 10;
 
-/// The size of a small overwrite, as databases make them. Independent of the block size of checksums.
+/// The size of a small overwrite, as databases make them. Independent of the block size of
+/// checksums.
 pub(crate) const SMALL: u32 = 4096;
 
 pub(crate) fn key(index: u32) -> ChunkKey {
@@ -110,8 +111,8 @@ pub(crate) async fn engine_with(config: EngineConfig) -> (Env, MemDisk, Engine) 
     (env, disk, engine)
 }
 
-/// Runs a test on its own runtime, and stops all tasks that hang without power when it ends. Simulated time passes only
-/// when no task is busy, so timers of the engine cost no real time.
+/// Runs a test on its own runtime, and stops all tasks that hang without power when it ends.
+/// Simulated time passes only when no task is busy, so timers of the engine cost no real time.
 pub(crate) fn on_a_runtime<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -136,7 +137,8 @@ pub(crate) fn on_all_cores<T: Send + 'static>(
         Env::real().spawn_thread(name, move || work(thread))
     });
     let threads: Vec<_> = threads.map(|thread| thread.unwrap()).collect();
-    // Wait for all threads before the first failure is reported, so that each one can print its seed.
+    // Wait for all threads before the first failure is reported, so that each one can print its
+    // seed.
     let ended: Vec<_> = threads.into_iter().map(|thread| thread.join()).collect();
     ended.into_iter().map(|result| result.unwrap()).collect()
 }
@@ -274,8 +276,9 @@ pub(crate) fn changed(old: Option<&[u8]>, change: Change, payload: &[u8]) -> Opt
     Some(content)
 }
 
-/// A random change for a chunk of `length` bytes, with its payload. It covers all kinds of changes at all kinds of
-/// boundaries, and writes no byte behind `limit`. Small overwrites are the most frequent, so that most of them overlap.
+/// A random change for a chunk of `length` bytes, with its payload. It covers all kinds of changes
+/// at all kinds of boundaries, and writes no byte behind `limit`. Small overwrites are the most
+/// frequent, so that most of them overlap.
 pub(crate) fn random_change(env: &Env, limit: u32, length: u32) -> (Change, Vec<u8>) {
     let below = |limit: u32| env.random_below(u64::from(limit)) as u32;
     // Half of the positions are multiples of a block, where appends and whole blocks begin.

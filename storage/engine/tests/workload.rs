@@ -1,5 +1,5 @@
-//! Workloads for tests of crashes and faults: scripts of a few steps, and endless random operations. Both record the
-//! history of requested and acknowledged operations.
+//! Workloads for tests of crashes and faults: scripts of a few steps, and endless random
+//! operations. Both record the history of requested and acknowledged operations.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ pub(crate) enum Step {
     /// Replaces the content with this many bytes.
     Replace(u32),
     Remove,
-    /// Commits the pending version. Without a commit, each step replaces the version of the previous one.
+    /// Commits the pending version. Without a commit, each step replaces the version of the
+    /// previous one.
     Commit,
     Discard,
     Drop,
@@ -366,7 +367,8 @@ impl Worker<'_> {
         self.engine
             .commit(key(self.index), version, CHAIN_VERSION)
             .await?;
-        // A commit is not awaited. Until it is durable, the version may still be found as pending after a crash.
+        // A commit is not awaited. Until it is durable, the version may still be found as pending
+        // after a crash.
         self.history.answer_without_promise(self.index);
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Deletes the data of targets that were removed from their chains (protocol OP4).
 //!
-//! **A target is deleted only if the reply to a heartbeat names it.** That the map lacks it is not enough, because the
-//! managers may have been started from an old copy.
+//! **A target is deleted only if the reply to a heartbeat names it.** That the map lacks it is not
+//! enough, because the managers may have been started from an old copy.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use types::id::TargetId;
 
 use crate::node::Node;
 
-/// The named targets that this node does not use any more, each with the engine of its disk if that works.
+/// The named targets that this node does not use any more, each with the engine of its disk if that
+/// works.
 fn named(node: &Node) -> Vec<(TargetId, Engine)> {
     let ((version, mut named), map) = (node.unwanted.borrow().clone(), node.routing.current());
     if node.env.makes_mistake(Mistake::DeleteUnlisted) {
@@ -35,7 +36,8 @@ fn named(node: &Node) -> Vec<(TargetId, Engine)> {
 
 /// The named targets that are gone, for the heartbeat.
 pub(crate) fn deleted(node: &Node) -> Vec<TargetId> {
-    // A target is gone from the engine before that is durable. If the node died then, it would keep the target for ever.
+    // A target is gone from the engine before that is durable. If the node died then, it would keep
+    // the target for ever.
     let idle = node.deleting.try_lock();
     if idle.is_err() && !node.env.makes_mistake(Mistake::ReportDeletionEarly) {
         return Vec::new();
@@ -46,12 +48,14 @@ pub(crate) fn deleted(node: &Node) -> Vec<TargetId> {
     gone.map(|(id, _)| id).collect()
 }
 
-/// Deletes the named targets, until shutdown. After a failure, the next reply names the target again.
+/// Deletes the named targets, until shutdown. After a failure, the next reply names the target
+/// again.
 pub(crate) async fn run(node: Arc<Node>, mut end: ShutdownSignal) {
     let mut unwanted = node.unwanted.subscribe();
     let deleting = async {
         while unwanted.changed().await.is_ok() {
-            // The list is read again after each target, because its chain may have lost a replica meanwhile.
+            // The list is read again after each target, because its chain may have lost a replica
+            // meanwhile.
             let first = || {
                 named(&node)
                     .into_iter()

@@ -7,8 +7,8 @@
 //! | is out of service | | its engine is closed and dropped, so that it can be unmounted |
 //! | none | the mark of `penstock admin disk init` | `admission` decides as at the start |
 //!
-//! **A disk that was used before is only opened at the start of the node.** Its mark does not show whether the rest of it is there:
-//! an operator may still be copying it into place.
+//! **A disk that was used before is only opened at the start of the node.** Its mark does not show
+//! whether the rest of it is there: an operator may still be copying it into place.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,7 +45,8 @@ pub(crate) struct DiskWatch {
     /// The present settings, of which `disks` and the limits of resyncs count.
     present: watch::Receiver<StorageConfig>,
     workers: Workers,
-    /// The looks in progress, which return the mark of a new disk. That of a disk that hangs does not end.
+    /// The looks in progress, which return the mark of a new disk. That of a disk that hangs does
+    /// not end.
     looks: BTreeMap<PathBuf, Task<Option<Mark>>>,
     /// The marks on which a decision was made.
     decided: BTreeMap<PathBuf, Option<Mark>>,
@@ -70,7 +71,8 @@ impl DiskWatch {
         }
     }
 
-    /// Runs until shutdown. A disk that is being opened then is completed first, so that it is closed with the others.
+    /// Runs until shutdown. A disk that is being opened then is completed first, so that it is
+    /// closed with the others.
     pub(crate) async fn run(mut self, mut end: ShutdownSignal) {
         let env = self.node.env.clone();
         while env.timeout(INTERVAL, end.wait()).await.is_err() {
@@ -91,7 +93,8 @@ impl DiskWatch {
         }
     }
 
-    /// Closes the disks that have failed, and puts disks without an engine in the place of those that are closed.
+    /// Closes the disks that have failed, and puts disks without an engine in the place of those
+    /// that are closed.
     fn release_failed(&mut self) {
         let disks = self.node.disks();
         for disk in disks.iter().filter(|disk| disk.failure().is_some()) {

@@ -1,4 +1,5 @@
-//! Starts and ends the tasks of a node as the map requires: one task for repairs, and several for each target.
+//! Starts and ends the tasks of a node as the map requires: one task for repairs, and several for
+//! each target.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -22,9 +23,10 @@ const WATCH_PATIENCE: Duration = Duration::from_millis(200);
 const FETCH_LIMIT: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Follows the map until shutdown. Each target of this node gets four tasks: one follows its public state, one
-    /// resyncs its successor, one confirms versions with the head, and one checks that the successor can be reached.
-    /// A member of a group has another one that decodes the shards that it lacks.
+    /// Follows the map until shutdown. Each target of this node gets four tasks: one follows its
+    /// public state, one resyncs its successor, one confirms versions with the head, and one checks
+    /// that the successor can be reached. A member of a group has another one that decodes the
+    /// shards that it lacks.
     pub(crate) async fn follow_maps(self: Arc<Self>, mut end: ShutdownSignal) {
         if let Some(damages) = self.damages.lock().take() {
             let run = repair::run(self.clone(), damages, end.clone());
@@ -61,7 +63,8 @@ impl Node {
         }
     }
 
-    /// Finds out which map heartbeats may name. A node that returns gets its lease only when all of its targets use the new one.
+    /// Finds out which map heartbeats may name. A node that returns gets its lease only when all of
+    /// its targets use the new one.
     async fn note_applied_maps(&self) {
         let (mut maps, mut stored) = (self.routing.subscribe(), None);
         loop {
@@ -109,8 +112,8 @@ impl Node {
         }
     }
 
-    /// Ends the targets that were removed. Target ids are never used again, so a target that is missing in
-    /// the map does not return. Its data stays until the manager asks for its deletion.
+    /// Ends the targets that were removed. Target ids are never used again, so a target that is
+    /// missing in the map does not return. Its data stays until the manager asks for its deletion.
     fn retire(&self, map: &RoutingInfo) {
         if map.version.0 == 0 {
             return;
@@ -126,8 +129,9 @@ impl Node {
         }
     }
 
-    /// Ends the targets of disks that are out of service, and in whose place another disk was opened. They begin again on that disk, as they
-    /// would after a restart of the node. Returns whether there were any.
+    /// Ends the targets of disks that are out of service, and in whose place another disk was
+    /// opened. They begin again on that disk, as they would after a restart of the node. Returns
+    /// whether there were any.
     fn leave_replaced_disks(&self) -> bool {
         let disks = self.disks();
         let is_replaced = |target: &Target| {
@@ -148,8 +152,8 @@ impl Node {
             }
             let disk = self.all_disks().remove(&entry.disk);
             let disk = disk.unwrap_or_else(|| Arc::new(Disk::missing(entry.disk)));
-            // A target counts as Offline until the map says so too (C5). Its chain starts at version 0, so that the
-            // first step uses this map.
+            // A target counts as Offline until the map says so too (C5). Its chain starts at
+            // version 0, so that the first step uses this map.
             let mut unseen = chain.clone();
             unseen.version = ChainVersion(0);
             let view = View {

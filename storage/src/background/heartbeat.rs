@@ -1,4 +1,5 @@
-//! The heartbeat of a storage node (protocol M3, M4, M10): reports disks and the targets that have changed, and renews the lease.
+//! The heartbeat of a storage node (protocol M3, M4, M10): reports disks and the targets that have
+//! changed, and renews the lease.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,11 +25,13 @@ use crate::{metrics, node::Node, serve::reach, target::Target};
 
 /// How long one manager may take to answer.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// The least time between two heartbeats that are sent early, so that many changes in a row share one.
+/// The least time between two heartbeats that are sent early, so that many changes in a row share
+/// one.
 const EARLY_PAUSE: Duration = Duration::from_millis(50);
 /// Each heartbeat looks at the sizes of so many targets, in turn.
 const SIZES_MAX: usize = 32;
-/// So many digests take about 4 KiB of a heartbeat. Further targets return by a comparison with their predecessor.
+/// So many digests take about 4 KiB of a heartbeat. Further targets return by a comparison with
+/// their predecessor.
 const DIGESTS_MAX: usize = 192;
 
 /// Reports the state of a storage node.
@@ -167,7 +170,8 @@ impl Heartbeats {
         heartbeat.changes_since = self.answered;
     }
 
-    /// Adds the progress of the resyncs that this node drives, and the successors that it cannot reach.
+    /// Adds the progress of the resyncs that this node drives, and the successors that it cannot
+    /// reach.
     fn add_resyncs(&mut self, heartbeat: &mut Heartbeat) {
         let (node, mut resyncs, mut cut_off) = (&*self.node, Vec::new(), Vec::new());
         let now = node.env.now();

@@ -1,7 +1,8 @@
 //! Takes targets out of their chains with a short pause for writers (protocol OP16).
 //!
-//! The manager continues a chain without a target that has left only when it has heard from another serving target since.
-//! So the node of the target asks the others for a heartbeat, as soon as its own report has arrived.
+//! The manager continues a chain without a target that has left only when it has heard from another
+//! serving target since. So the node of the target asks the others for a heartbeat, as soon as its
+//! own report has arrived.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,7 +18,8 @@ use crate::{node::Node, target::Target};
 
 /// After this time, the other nodes have sent a heartbeat anyway.
 const REPORT_LIMIT: Duration = Duration::from_millis(500);
-/// The longest time for an orderly stop. By then, the manager would also have noticed a node that was killed.
+/// The longest time for an orderly stop. By then, the manager would also have noticed a node that
+/// was killed.
 const LEAVE_LIMIT: Duration = Duration::from_millis(2500);
 
 /// The targets that a heartbeat reports as closed, and on which their chains still rely.
@@ -64,7 +66,8 @@ pub(crate) async fn ask_for_reports(node: Arc<Node>, closed: Vec<TargetId>) {
     .await;
 }
 
-/// Closes the targets whose chains can continue without them. Returns when the map says that they do, or after a limit.
+/// Closes the targets whose chains can continue without them. Returns when the map says that they
+/// do, or after a limit.
 pub(crate) async fn leave(node: Arc<Node>) {
     let (mut closed, mut alone) = (Vec::new(), Vec::new());
     for target in node.targets() {

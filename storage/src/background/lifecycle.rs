@@ -1,7 +1,8 @@
-//! Updates one target whenever the map changes (protocol C5, C6): creates it on its disk, reopens it, commits its
-//! pending versions, and publishes its view.
+//! Updates one target whenever the map changes (protocol C5, C6): creates it on its disk, reopens
+//! it, commits its pending versions, and publishes its view.
 //!
-//! Each target has a task of its own, so that one with many pending versions does not delay the others.
+//! Each target has a task of its own, so that one with many pending versions does not delay the
+//! others.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -134,8 +135,8 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
                 publish(node, target, LocalState::Offline, next(LocalState::Online));
             }
             Step::Settle => {
-                // The old view stays until all pending versions are committed. Until then the target answers no
-                // requests.
+                // The old view stays until all pending versions are committed. Until then the
+                // target answers no requests.
                 settle_all(node, target, engine, chain.version).await?;
                 publish(node, target, view.local, next(LocalState::UpToDate));
             }
@@ -147,18 +148,20 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
 fn next_step(target: &Target, view: &View, chain: &Chain) -> Step {
     let public = chain.state_of(target.id).unwrap_or(PublicState::Offline);
     let (seen, newest) = (view.chain.version, chain.version);
-    // Only a rebuild makes a waiting target up to date, and that counts for one version of its chain (protocol EC8).
+    // Only a rebuild makes a waiting target up to date, and that counts for one version of its
+    // chain (protocol EC8).
     if seen == newest && (view.local, public) == (LocalState::UpToDate, PublicState::Waiting) {
         return Step::Stay;
     }
-    // A rebuilt target may miss the map in which it has served last. The shards that it had before may still be pending.
+    // A rebuilt target may miss the map in which it has served last. The shards that it had before
+    // may still be pending.
     let is_rebuilt =
         (view.local, view.public(target.id)) == (LocalState::UpToDate, PublicState::Waiting);
     if is_rebuilt && public == PublicState::Serving {
         return Step::Settle;
     }
-    // The public state before counts only when no version was missed: in between, the target may have had any
-    // state.
+    // The public state before counts only when no version was missed: in between, the target may
+    // have had any state.
     let contiguous = seen == newest || seen.is_followed_by(newest);
     step(
         view.local,
@@ -167,7 +170,8 @@ fn next_step(target: &Target, view: &View, chain: &Chain) -> Step {
     )
 }
 
-/// Publishes a view. Returns false when the local state changed meanwhile, so that the step has to be chosen again.
+/// Publishes a view. Returns false when the local state changed meanwhile, so that the step has to
+/// be chosen again.
 fn publish(node: &Node, target: &Target, expected: LocalState, next: View) -> bool {
     let published = target.publish(expected, next);
     if published == Some(true) {
@@ -176,11 +180,12 @@ fn publish(node: &Node, target: &Target, expected: LocalState, next: View) -> bo
     published.is_some()
 }
 
-/// Waits for updates under way to end, and reads the table of channels, the sum of versions (DU4) and the digest (S6) from the records again.
+/// Waits for updates under way to end, and reads the table of channels, the sum of versions (DU4)
+/// and the digest (S6) from the records again.
 ///
-/// A target that served last keeps its table, because the chain continues with its data. Any other target is
-/// resynced, which may undo updates that are in its table. So its table is cleared, and that is durable before a
-/// resync can start. When clearing fails, the target stays Offline.
+/// A target that served last keeps its table, because the chain continues with its data. Any other
+/// target is resynced, which may undo updates that are in its table. So its table is cleared, and
+/// that is durable before a resync can start. When clearing fails, the target stays Offline.
 async fn reopen(
     node: &Node,
     target: &Target,
@@ -217,7 +222,8 @@ fn remember(node: &Node, target: &Target, page: &[ChunkMeta]) {
     let now = node.env.now();
     let mut dedup = target.dedup.lock();
     for meta in page {
-        // The results are not recorded yet, because a resync may still replace the records. `believe` records them.
+        // The results are not recorded yet, because a resync may still replace the records.
+        // `believe` records them.
         if let Some(tag) = meta.tag {
             dedup.record_pending(tag, meta.id, now);
         }
@@ -227,7 +233,8 @@ fn remember(node: &Node, target: &Target, page: &[ChunkMeta]) {
     }
 }
 
-/// Records the updates that made these committed versions as done. The chain continues with these records.
+/// Records the updates that made these committed versions as done. The chain continues with these
+/// records.
 fn believe(node: &Node, target: &Target, page: &[ChunkMeta]) {
     let now = node.env.now();
     let mut dedup = target.dedup.lock();
@@ -275,7 +282,8 @@ async fn settle_all(
     let (mut from, mut count) = (Some(FIRST_CHUNK), 0_usize);
     while let Some(start) = from {
         let page = engine.list(target.id, start, PAGE)?;
-        // The versions that were committed before count from now on, and so do those that are committed next.
+        // The versions that were committed before count from now on, and so do those that are
+        // committed next.
         believe(node, target, &page);
         for meta in &page {
             let Some(pending) = &meta.pending else {

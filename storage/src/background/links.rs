@@ -17,7 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest of this many counts, so that a link is not slow because it is busy for a moment.
 const SAMPLES: usize = 5;
 
-/// The most links that are measured in one round, in turn. As many again are measured because they were slow.
+/// The most links that are measured in one round, in turn. As many again are measured because they
+/// were slow.
 const LINKS_MAX: usize = 8;
 /// A link whose last round trip took longer is measured in each round, in microseconds.
 const SLOW_MICROS: u64 = 20_000;

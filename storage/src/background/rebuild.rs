@@ -5,8 +5,8 @@
 //! | waits in a chain without a head | decodes all shards and reports `UpToDate`, so that the manager lets it serve |
 //! | is the head | the same for single shards, with each scrub. It also compares some stripes with their parity |
 //!
-//! A pass counts for one version of the chain, because the old target may get new shards when it returns. Shards that are there are
-//! skipped, so another pass is short.
+//! A pass counts for one version of the chain, because the old target may get new shards when it
+//! returns. Shards that are there are skipped, so another pass is short.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,7 +43,8 @@ const STRIPES_AT_ONCE: usize = 4;
 /// How long storing a shard may take.
 const STORE_LIMIT: Duration = Duration::from_secs(10);
 
-/// A member that begins to serve compares itself with its group after this time, because it may have lost power.
+/// A member that begins to serve compares itself with its group after this time, because it may
+/// have lost power.
 const FIRST_SCRUB: Duration = Duration::from_secs(60);
 
 /// The first shard of one in so many stripes is compared with all other shards.
@@ -145,7 +146,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Looks at all stripes of the group. Returns how many have failed, and at least 1 if the view has changed.
+    /// Looks at all stripes of the group. Returns how many have failed, and at least 1 if the view
+    /// has changed.
     async fn all(&self) -> usize {
         let (env, mut from, mut left) = (&self.member.node.env, Some(FIRST_CHUNK), 0);
         while let Some(start) = from {
@@ -244,7 +246,8 @@ impl Pass<'_> {
             .map(drop)
     }
 
-    /// Compares a sample of the stripes with their parity. Checksums cannot show that a shard was computed wrongly.
+    /// Compares a sample of the stripes with their parity. Checksums cannot show that a shard was
+    /// computed wrongly.
     async fn verify(&self, meta: &ChunkMeta, length: u32) -> Result<(), Status> {
         let (member, target) = (self.member, self.target);
         if member.group.shard_on(meta.id, member.chain) > 0

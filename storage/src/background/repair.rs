@@ -1,14 +1,16 @@
 //! Fetches chunks whose bytes do not match their checksum from another replica (protocol D3, E10).
 //!
-//! A client that reads such bytes gets an error and asks another replica, and the chunk is queued here. Chunks are
-//! repaired one at a time: the whole chunk is fetched at the version that is committed here, and written to a new
-//! position. Until then reads of it fail here. When no other replica has that version, the chunk stays damaged: its
-//! next update or a resync may repair it, and the next read queues it again. Some such chunks are also tried again now and then, and
+//! A client that reads such bytes gets an error and asks another replica, and the chunk is queued
+//! here. Chunks are repaired one at a time: the whole chunk is fetched at the version that is
+//! committed here, and written to a new position. Until then reads of it fail here. When no other
+//! replica has that version, the chunk stays damaged: its next update or a resync may repair it,
+//! and the next read queues it again. Some such chunks are also tried again now and then, and
 //! operators are told about them (OP24).
 //!
 //! A shard is decoded from the other members of its group (EC9).
 //!
-//! Targets that do not serve are asked too. After a restart of a whole chain, they wait for a resync that the damaged chunk would stop.
+//! Targets that do not serve are asked too. After a restart of a whole chain, they wait for a
+//! resync that the damaged chunk would stop.
 
 use std::{sync::Arc, time::Duration};
 
@@ -95,7 +97,8 @@ async fn repair(node: &Node, target: &Target, chunk: ChunkId) {
     }
 }
 
-/// Forgets the chunks with a failed repair that are good now or gone, up to the first one that still cannot be repaired.
+/// Forgets the chunks with a failed repair that are good now or gone, up to the first one that
+/// still cannot be repaired.
 async fn try_again(node: &Node) {
     let first = || node.unrepaired.lock().front().copied();
     while let Some(Damage { target, chunk }) = first() {
@@ -203,7 +206,8 @@ async fn fetch(
     Ok(content.freeze())
 }
 
-/// Writes a version of a chunk to a new position, and commits it here. The caller holds the chunk lock.
+/// Writes a version of a chunk to a new position, and commits it here. The caller holds the chunk
+/// lock.
 pub(super) async fn put(
     target: &Target,
     view: &View,

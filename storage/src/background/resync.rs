@@ -1,12 +1,14 @@
-//! Resyncs a returning target (protocol section 8). Its predecessor does this, which is the last serving target of
-//! the chain.
+//! Resyncs a returning target (protocol section 8). Its predecessor does this, which is the last
+//! serving target of the chain.
 //!
-//! A target that has missed no write has the same digest as its predecessor, and needs no walk (S6). Otherwise:
+//! A target that has missed no write has the same digest as its predecessor, and needs no walk
+//! (S6). Otherwise:
 //!
-//! The resync walks through both lists of chunks in order, page by page. Each chunk that differs is sent whole while
-//! its chunk lock is held, so it is ordered with the writes of clients. Writes that arrive meanwhile are forwarded to
-//! the syncing target anyway (W9). At the end the target gets the table of channels (W2), because a chunk carries
-//! only its last tag. Then it is told that it holds everything.
+//! The resync walks through both lists of chunks in order, page by page. Each chunk that differs is
+//! sent whole while its chunk lock is held, so it is ordered with the writes of clients. Writes
+//! that arrive meanwhile are forwarded to the syncing target anyway (W9). At the end the target
+//! gets the table of channels (W2), because a chunk carries only its last tag. Then it is told that
+//! it holds everything.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -16,10 +18,11 @@
 //! | `crate::serve::reach` | a successor that does not answer has to leave |
 //! | `target::progress` | what operators see |
 //!
-//! A chunk that cannot be read here is skipped. Reading it has queued its repair from another serving replica. At the
-//! end the skipped chunks are tried again until they are equal. Until then the target is not told that it holds
-//! everything, because it would serve a chunk that it does not have. So when no serving replica can read a chunk, the
-//! target stays syncing, and the report says why.
+//! A chunk that cannot be read here is skipped. Reading it has queued its repair from another
+//! serving replica. At the end the skipped chunks are tried again until they are equal. Until then
+//! the target is not told that it holds everything, because it would serve a chunk that it does not
+//! have. So when no serving replica can read a chunk, the target stays syncing, and the report says
+//! why.
 
 mod receive;
 mod walk;
@@ -69,7 +72,8 @@ const STEP_LIMIT: Duration = Duration::from_secs(10);
 /// Pauses after a failed step.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Pauses between attempts at the skipped chunks: a repair takes seconds, or an operator has to act.
+/// Pauses between attempts at the skipped chunks: a repair takes seconds, or an operator has to
+/// act.
 const LEFT_PAUSE_MIN: Duration = Duration::from_millis(200);
 const LEFT_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -187,7 +191,8 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
     }
 }
 
-/// Whether the successor has missed no write (S6). Each chunk here is looked at after the successor has begun to get all writes, as in a walk.
+/// Whether the successor has missed no write (S6). Each chunk here is looked at after the successor
+/// has begun to get all writes, as in a walk.
 async fn is_equal(node: &Node, target: &Target, walk: &Walk) -> Result<bool, Status> {
     let Some(theirs) = ask::<GetDigest>(node, walk, &naming(target, walk)).await? else {
         return Ok(false);
@@ -256,7 +261,8 @@ async fn step(node: &Node, target: &Target, walk: &mut Walk) -> Result<Stepped, 
     Ok(Stepped::On)
 }
 
-/// All chunks were compared, and these could not be sent. Without any, tells the successor that it holds everything.
+/// All chunks were compared, and these could not be sent. Without any, tells the successor that it
+/// holds everything.
 async fn end(
     node: &Node,
     target: &Target,
@@ -268,7 +274,8 @@ async fn end(
     if let Some((_, status)) = failed.into_iter().next() {
         return Ok(Stepped::Left(status));
     }
-    // From now on the successor serves the chunks that were equal, so the head must have committed them.
+    // From now on the successor serves the chunks that were equal, so the head must have committed
+    // them.
     confirm::everything(node, target).await?;
     send_channels(node, target, walk).await?;
     ask::<FinishSync>(node, walk, &naming(target, walk)).await?;
@@ -353,8 +360,8 @@ async fn ask<M: Rpc>(
     endpoint.ask::<M>(&address, &caller, request, until).await
 }
 
-/// Sends the table of channels, at the end of the walk while the successor is still syncing. Updates that are not in
-/// the table yet reach the successor by being forwarded.
+/// Sends the table of channels, at the end of the walk while the successor is still syncing.
+/// Updates that are not in the table yet reach the successor by being forwarded.
 async fn send_channels(node: &Node, target: &Target, walk: &Walk) -> Result<(), Status> {
     let channels = target.disk.engine()?.channels(target.id)?;
     for page in channels.chunks(CHANNELS_LENGTH_MAX) {
@@ -390,7 +397,8 @@ async fn list_at(node: &Node, target: &Target, walk: &Walk) -> Result<Page, Stat
     })
 }
 
-/// Makes one chunk of the successor equal, under the chunk lock. Returns the bytes of content that were sent.
+/// Makes one chunk of the successor equal, under the chunk lock. Returns the bytes of content that
+/// were sent.
 async fn send_chunk(
     node: &Node,
     target: &Target,

@@ -1,5 +1,5 @@
-//! Scrubs one disk (protocol E9): reads and verifies every chunk within an interval, at a bounded rate, and has
-//! damaged chunks repaired from their chain.
+//! Scrubs one disk (protocol E9): reads and verifies every chunk within an interval, at a bounded
+//! rate, and has damaged chunks repaired from their chain.
 //!
 //! ```text
 //!   rate   the bytes on the disk, over 7/8 of the interval; at least 1 MiB per second
@@ -7,10 +7,10 @@
 //!   round  from the first chunk to the last; the next round starts 7/8 of an interval after this one started
 //! ```
 //!
-//! Damage is reported like damage that a reader finds, and repaired by `repair`. The queue of repairs is bounded, so
-//! a step starts only when the queue can take all that the step may find. Whether the repair succeeded is checked
-//! later, by reading the chunk again. The position is not kept across a restart: then the first round starts at the
-//! beginning.
+//! Damage is reported like damage that a reader finds, and repaired by `repair`. The queue of
+//! repairs is bounded, so a step starts only when the queue can take all that the step may find.
+//! Whether the repair succeeded is checked later, by reading the chunk again. The position is not
+//! kept across a restart: then the first round starts at the beginning.
 
 use std::{
     collections::BTreeSet,
@@ -90,8 +90,8 @@ impl Scrubber {
             node,
             disk: Arc::downgrade(disk),
             index: disk.index,
-            // The rest of the interval is for pauses that are longer than planned, and for chunks that are written
-            // meanwhile.
+            // The rest of the interval is for pauses that are longer than planned, and for chunks
+            // that are written meanwhile.
             period: interval / 8 * 7,
             round: None,
             next_round: None,

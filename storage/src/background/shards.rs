@@ -1,5 +1,6 @@
-//! Reads from the other members of a group, and computes the shards of this one (protocol EC8, EC9). It needs no metadata, because all
-//! shards of a stripe have the same chunk id.
+//! Reads from the other members of a group, and computes the shards of this one
+//! (protocol EC8, EC9). It needs no metadata, because all shards of a stripe have the same chunk
+//! id.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,7 +33,8 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// The records in one reply.
 const PAGE: u32 = 1024;
 
-/// Reads the beginning of a chunk from a target of another node. The buffer has zeros behind the end of the chunk.
+/// Reads the beginning of a chunk from a target of another node. The buffer has zeros behind the
+/// end of the chunk.
 pub(super) async fn read(
     node: &Node,
     chain: &Chain,
@@ -62,7 +64,8 @@ pub(super) async fn read(
         ..Bulk::default()
     };
     let (mut caller, deadline) = (node.caller(), node.env.now() + LIMIT);
-    // Replicas of sealed layers have to be repaired too (protocol LY9). For a shard, `Sealed` says that it is being removed.
+    // Replicas of sealed layers have to be repaired too (protocol LY9). For a shard, `Sealed` says
+    // that it is being removed.
     if chain.group().is_none() {
         caller.fields.frozen = Some(Box::new([1, 0, 0, 0]));
     }
@@ -97,7 +100,8 @@ pub(super) struct GroupMember<'a> {
     pub(super) chain: ChainId,
 }
 
-/// The stripes that enough of the other members have, each with the length of its longest shard, and where the next page begins.
+/// The stripes that enough of the other members have, each with the length of its longest shard,
+/// and where the next page begins.
 pub(super) type Stripes = (Vec<(ChunkId, u32)>, Option<ChunkId>);
 
 impl<'a> GroupMember<'a> {
@@ -110,7 +114,8 @@ impl<'a> GroupMember<'a> {
         })
     }
 
-    /// The other members that serve, with their targets. Only these are known to have all of their shards.
+    /// The other members that serve, with their targets. Only these are known to have all of their
+    /// shards.
     fn others(self) -> Vec<(Chain, TargetId)> {
         let map = self.node.routing.current();
         let others = self.group.members(&map).filter(|it| it.id != self.chain);
@@ -174,8 +179,8 @@ impl<'a> GroupMember<'a> {
         ))
     }
 
-    /// Computes the shard of this member, which has at most `length` bytes. Up to `spare` more shards than necessary have to agree.
-    /// `None` if the stripe is being removed.
+    /// Computes the shard of this member, which has at most `length` bytes. Up to `spare` more
+    /// shards than necessary have to agree. `None` if the stripe is being removed.
     ///
     /// # Errors
     /// When too few members can be read, or their shards contradict each other.

@@ -8,8 +8,8 @@
 //! | no mark | only while the node has no targets: then it is marked, and gets a free index |
 //! | the mark of another node or cluster, or of a disk that was found already | no |
 //!
-//! A directory that is not used is reported under an index as well, so that operators see the reason. If possible,
-//! that is the index of a missing disk.
+//! A directory that is not used is reported under an index as well, so that operators see the
+//! reason. If possible, that is the index of a missing disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,7 +86,8 @@ impl Membership {
         })
     }
 
-    /// Whether the node has no data yet. Then an empty directory cannot be a disk that is not mounted.
+    /// Whether the node has no data yet. Then an empty directory cannot be a disk that is not
+    /// mounted.
     pub(crate) fn is_new(&self) -> bool {
         self.in_use.is_empty()
     }
@@ -97,8 +98,8 @@ pub(crate) fn admit(membership: &Membership, found: &[FoundDirectory]) -> Vec<Di
     let mut taken: BTreeMap<DiskIndex, &Path> = BTreeMap::new();
     let mut decided: BTreeMap<usize, DiskDecision> = BTreeMap::new();
     let mut refused: BTreeMap<usize, Refusal> = BTreeMap::new();
-    // Disks that have an index keep it, so they are handled first. Of an old disk and the one that replaced it, the
-    // latter keeps it.
+    // Disks that have an index keep it, so they are handled first. Of an old disk and the one that
+    // replaced it, the latter keeps it.
     let mut order: Vec<usize> = (0..found.len()).collect();
     order.sort_by_key(|&position| rank(membership, &found[position]));
     for position in order {
@@ -179,7 +180,8 @@ fn judge(
                 there.display(),
                 found.dir.display()
             )),
-            // Its replicas may have been made elsewhere by now. Then a rebalance fills the new disk.
+            // Its replicas may have been made elsewhere by now. Then a rebalance fills the new
+            // disk.
             None => Ok((*lost, Verdict::New)),
         },
         Ok(Some(Mark::New { replaces: None })) => Ok((free()?, Verdict::New)),
@@ -251,8 +253,8 @@ mod tests {
         Ok(Some(Mark::New { replaces }))
     }
 
-    /// The decisions for node 1 with targets on these disks, in short: the index, and `known`, `new`, `unmarked`, or
-    /// the reason.
+    /// The decisions for node 1 with targets on these disks, in short: the index, and `known`,
+    /// `new`, `unmarked`, or the reason.
     fn admitted(in_use: &[u8], marks: &[Result<Option<Mark>, String>]) -> Vec<(u8, String)> {
         let membership = Membership {
             cluster: ClusterId(1),

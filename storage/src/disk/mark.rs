@@ -1,9 +1,11 @@
-//! The mark of a disk: the file `DISK` in its directory. It says which disk this is, and to which node it belongs.
+//! The mark of a disk: the file `DISK` in its directory. It says which disk this is, and to which
+//! node it belongs.
 //!
-//! A disk whose file system is not mounted looks like an empty directory. If a node took it for a new disk, it would
-//! fill the root disk, and the data would be hidden as soon as the disk is mounted. So a node uses only directories
-//! with a mark. Only `make` creates one: an operator runs it (`penstock admin disk init`), and so does a node that
-//! has never had a disk. The node completes the mark when it first uses the disk, before there is any target on it.
+//! A disk whose file system is not mounted looks like an empty directory. If a node took it for a
+//! new disk, it would fill the root disk, and the data would be hidden as soon as the disk is
+//! mounted. So a node uses only directories with a mark. Only `make` creates one: an operator runs
+//! it (`penstock admin disk init`), and so does a node that has never had a disk. The node
+//! completes the mark when it first uses the disk, before there is any target on it.
 
 use std::{
     fs, io,
@@ -17,7 +19,8 @@ use types::id::{ClusterId, DiskId, DiskIndex, NodeId};
 
 /// The name of the file.
 const FILE: &str = "DISK";
-/// What a directory may contain that becomes a disk: files of `DataDir`, and what a new file system has.
+/// What a directory may contain that becomes a disk: files of `DataDir`, and what a new file system
+/// has.
 const HARMLESS: [&str; 5] = ["LOCK", "VERSION", "CLUSTER", "lost+found", FILE];
 
 /// The content of the file `DISK`, which identifies a disk and its node.
@@ -43,8 +46,8 @@ pub(crate) struct Owner {
     pub(crate) index: DiskIndex,
 }
 
-/// The mark as TOML. It does not name the cluster, because every data directory of Penstock does that in the same
-/// way.
+/// The mark as TOML. It does not name the cluster, because every data directory of Penstock does
+/// that in the same way.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case", deny_unknown_fields)]
 enum Text {
@@ -86,7 +89,8 @@ pub enum InitError {
 }
 
 impl Mark {
-    /// Reads the mark in `dir`; `None` when there is none, or no directory. Changes nothing. Blocks.
+    /// Reads the mark in `dir`; `None` when there is none, or no directory. Changes nothing.
+    /// Blocks.
     ///
     /// # Errors
     /// Why the mark cannot be read.
@@ -98,7 +102,8 @@ impl Mark {
         }
     }
 
-    /// The mark in `dir` if it is that of a new disk. Takes no lock, so that it disturbs no other process. Blocks.
+    /// The mark in `dir` if it is that of a new disk. Takes no lock, so that it disturbs no other
+    /// process. Blocks.
     pub(crate) fn of_new_disk(dir: &Path) -> Option<Self> {
         match toml::from_str(&fs::read_to_string(dir.join(FILE)).ok()?).ok()? {
             Text::New { replaces } => Some(Self::New {
@@ -155,9 +160,11 @@ impl Mark {
     }
 }
 
-/// Whether the directory of a disk that this process has open has lost its mark, or is another directory now. Blocks.
+/// Whether the directory of a disk that this process has open has lost its mark, or is another
+/// directory now. Blocks.
 pub(crate) fn is_lost(dir: &Path) -> bool {
-    // The right directory is locked, so it cannot be looked at. Other errors prove nothing: the process may only lack a descriptor.
+    // The right directory is locked, so it cannot be looked at. Other errors prove nothing: the
+    // process may only lack a descriptor.
     Mark::look(dir).is_ok() || dir.join(FILE).try_exists().is_ok_and(|exists| !exists)
 }
 

@@ -1,7 +1,7 @@
 //! Finds the disks of a node in the configured directories and opens them.
 //!
-//! A disk that does not work is reported as failed, and the others are used. Nothing is written into a directory that
-//! `admission` refuses.
+//! A disk that does not work is reported as failed, and the others are used. Nothing is written
+//! into a directory that `admission` refuses.
 
 use std::{
     path::{Path, PathBuf},
@@ -27,7 +27,8 @@ const LOOK_LIMIT: Duration = Duration::from_secs(30);
 const INCOMPLETE: &str = "it should have targets, but its records are missing. If it is being copied, start the node again when that has ended. \
                           If it is lost, empty the directory, and see `penstock admin disk init --help`";
 
-/// Reads the marks of the configured directories. The default disk stays in use while it has targets, also if `disks` was set since.
+/// Reads the marks of the configured directories. The default disk stays in use while it has
+/// targets, also if `disks` was set since.
 pub(crate) async fn look_at_all(
     env: &Env,
     config: &StorageConfig,
@@ -110,7 +111,8 @@ pub(crate) async fn open_one(
             .map_err(|error| error.to_string()),
         Err(reason) => Err(reason),
     };
-    // It would be filled anew under its old id. If the missing files arrive later, its targets are old although the map relies on them.
+    // It would be filled anew under its old id. If the missing files arrive later, its targets are
+    // old although the map relies on them.
     if let Ok(empty) = &engine
         && membership.opened.contains(&id)
         && empty.targets().is_empty()
@@ -149,7 +151,8 @@ fn claim(
             true
         }
     };
-    // The disk may have been unmounted, or another one mounted, since its mark was read. Locking writes files, so it is checked before too.
+    // The disk may have been unmounted, or another one mounted, since its mark was read. Locking
+    // writes files, so it is checked before too.
     let check = |now: Option<Mark>| {
         (now == seen)
             .then_some(())

@@ -1,9 +1,10 @@
-//! The table of channels, by which each update runs exactly once (protocol W2): for each channel of a client, the
-//! last update and its result.
+//! The table of channels, by which each update runs exactly once (protocol W2): for each channel of
+//! a client, the last update and its result.
 //!
-//! A channel has one update under way. Every replica keeps the table: the head fills it when it admits updates, the
-//! others when they commit them, and all of them read the tags of the chunk records when they open. So a promoted or
-//! restarted head still knows the results. The table is bounded by age and by length.
+//! A channel has one update under way. Every replica keeps the table: the head fills it when it
+//! admits updates, the others when they commit them, and all of them read the tags of the chunk
+//! records when they open. So a promoted or restarted head still knows the results. The table is
+//! bounded by age and by length.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,8 +17,8 @@ use types::{
     timeouts::{SEND_LIMIT, STALL_MAX, exceeds},
 };
 
-/// An entry that was not used for this long is removed. Longer than a client repeats an update under its tag: for buffered
-/// data that is one hour.
+/// An entry that was not used for this long is removed. Longer than a client repeats an update
+/// under its tag: for buffered data that is one hour.
 const ENTRY_AGE_MAX: Duration = Duration::from_secs(4000);
 const _: () = assert!(exceeds(ENTRY_AGE_MAX, &[SEND_LIMIT, STALL_MAX]));
 /// Entries at most: 1,024 channels of 128 clients. An entry has about 100 bytes.
@@ -127,8 +128,8 @@ impl DedupTable {
         }
     }
 
-    /// The result of this update, when it is known. Ask again under the chunk lock: the predecessor may have sent the
-    /// same update, and another update may have followed it since.
+    /// The result of this update, when it is known. Ask again under the chunk lock: the predecessor
+    /// may have sent the same update, and another update may have followed it since.
     pub(crate) fn done(&self, tag: UpdateTag) -> Option<UpdateDone> {
         let entry = self.entries.get(&(tag.client, tag.channel))?;
         match &entry.state {
@@ -177,8 +178,8 @@ impl DedupTable {
         }
     }
 
-    /// Removes old entries, and the older half when that is not enough. The next cleanup runs when the table has
-    /// doubled, so that the cost per update stays constant.
+    /// Removes old entries, and the older half when that is not enough. The next cleanup runs when
+    /// the table has doubled, so that the cost per update stays constant.
     fn sweep(&mut self, now: Instant) {
         let running = |entry: &Entry| matches!(entry.state, State::Running);
         self.entries
@@ -199,8 +200,8 @@ impl DedupTable {
         self.sweep_at = (self.entries.len() * 2).clamp(SWEEP_LENGTH_MIN, ENTRIES_MAX);
     }
 
-    /// The key whose clients have the most entries, if that is a quarter of all or more. Then only they lose entries. Otherwise a client
-    /// could make the updates of others run twice.
+    /// The key whose clients have the most entries, if that is a quarter of all or more. Then only
+    /// they lose entries. Otherwise a client could make the updates of others run twice.
     fn largest_key(&self) -> Option<u128> {
         let mut counts: BTreeMap<u128, usize> = BTreeMap::new();
         for (client, _) in self.entries.keys() {

@@ -8,10 +8,11 @@
 //! | committed version + 1 | runs it. It replaces another pending version, or settles the pending version when that is the same |
 //! | above that | versions are missing: refused, so that the sender sends the whole chunk. A whole chunk or a removal depends on no earlier version, and runs |
 //!
-//! A **syncing** successor holds chunks from before its resync. They may even have higher versions than those of the
-//! predecessor, which were never acknowledged. So the predecessor's change replaces whatever is there, even with a
-//! lower version. The chain version in the record protects against a late copy of a request: a record that was made
-//! under the chain version of the request came from this predecessor, and is newer.
+//! A **syncing** successor holds chunks from before its resync. They may even have higher versions
+//! than those of the predecessor, which were never acknowledged. So the predecessor's change
+//! replaces whatever is there, even with a lower version. The chain version in the record protects
+//! against a late copy of a request: a record that was made under the chain version of the request
+//! came from this predecessor, and is newer.
 
 use types::{
     checksum::Checksum,
@@ -30,7 +31,8 @@ pub(crate) enum Follow {
     Missing,
     /// Make the version.
     Run,
-    /// Settle the version, which is pending already. That needs no space, so a full disk does not refuse it.
+    /// Settle the version, which is pending already. That needs no space, so a full disk does not
+    /// refuse it.
     Settle,
     /// Drop the chunk, which is older than the resync, and make the version.
     ReplaceEarlierLife,
@@ -99,7 +101,8 @@ fn syncing(request: &ForwardRequest, meta: Option<&ChunkMeta>) -> Follow {
     }
 }
 
-/// Whether exactly this version is pending. Only a change that describes the whole content can be compared.
+/// Whether exactly this version is pending. Only a change that describes the whole content can be
+/// compared.
 fn is_pending(request: &ForwardRequest, change: Change, meta: Option<&ChunkMeta>) -> bool {
     let Some(pending) = meta.and_then(|meta| meta.pending.as_ref()) else {
         return false;

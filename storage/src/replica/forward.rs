@@ -1,5 +1,5 @@
-//! Forwarding one version to the successor (protocol W7 to W9): what to send next, and what the result of an attempt
-//! means.
+//! Forwarding one version to the successor (protocol W7 to W9): what to send next, and what the
+//! result of an attempt means.
 //!
 //! ```text
 //!   next      -> Send, then the driver makes one attempt and tells `attempted`
@@ -9,9 +9,10 @@
 //!             -> End
 //! ```
 //!
-//! Attempts are repeated until one succeeds, the successor refuses the version permanently, there is no successor any
-//! more, or the deadline has passed. `may_be_behind` remembers over all attempts whether a replica behind this one may
-//! hold the version: after that, no refusal proves that nothing remains.
+//! Attempts are repeated until one succeeds, the successor refuses the version permanently, there
+//! is no successor any more, or the deadline has passed. `may_be_behind` remembers over all
+//! attempts whether a replica behind this one may hold the version: after that, no refusal proves
+//! that nothing remains.
 
 use types::{
     chain::ChainTarget,
@@ -26,7 +27,8 @@ use types::{
 pub(crate) struct Forward {
     /// The change itself carries the whole content, so it suits every successor.
     carries_whole: bool,
-    /// The change alone does not help the successor: versions are missing there, or the change has no payload any more.
+    /// The change alone does not help the successor: versions are missing there, or the change has
+    /// no payload any more.
     needs_whole: bool,
     /// The successor or a replica behind it may hold the version.
     pub(crate) may_be_behind: bool,
@@ -44,7 +46,8 @@ pub(crate) enum ChainPosition {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Send the version to the successor: as the whole chunk that is pending here, or as the change.
+    /// Send the version to the successor: as the whole chunk that is pending here, or as the
+    /// change.
     Send {
         to: ChainTarget,
         whole: bool,
@@ -55,7 +58,8 @@ pub(crate) enum Next {
 /// The result of one attempt.
 #[derive(Clone, Debug)]
 pub(crate) enum Attempt {
-    /// The successor and all replicas behind it have committed the version, under this version of the chain.
+    /// The successor and all replicas behind it have committed the version, under this version of
+    /// the chain.
     Done(ForwardReply, ChainVersion),
     /// The successor did not do it, or did not answer.
     Failed(Status),
@@ -77,7 +81,8 @@ pub(crate) enum Then {
 /// How forwarding ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forwarded {
-    /// The successor and all replicas behind it have committed the version, under this version of the chain.
+    /// The successor and all replicas behind it have committed the version, under this version of
+    /// the chain.
     Done(ForwardReply, ChainVersion),
     /// There is no successor: this target is the tail.
     Tail,
@@ -114,8 +119,8 @@ impl Answer {
 }
 
 impl Forward {
-    /// Begins to forward a change. `has_payload`: the payload that belongs to the change is in memory. A version that
-    /// an earlier attempt left pending has none.
+    /// Begins to forward a change. `has_payload`: the payload that belongs to the change is in
+    /// memory. A version that an earlier attempt left pending has none.
     pub(crate) fn new(change: Change, has_payload: bool) -> Self {
         let is_complete = has_payload || change.payload_length().is_none();
         Self {
@@ -125,8 +130,9 @@ impl Forward {
         }
     }
 
-    /// What to do next. With `is_pending_here` the result is never `Later`, and `Tail` is final: the version was
-    /// pending here before the map was read, so a resync that starts under a newer map finds it.
+    /// What to do next. With `is_pending_here` the result is never `Later`, and `Tail` is final:
+    /// the version was pending here before the map was read, so a resync that starts under a newer
+    /// map finds it.
     pub(crate) fn next(&self, position: ChainPosition, is_pending_here: bool) -> Next {
         let to = match position {
             ChainPosition::Before(successor) => successor,
@@ -146,7 +152,8 @@ impl Forward {
         Next::Send { to, whole }
     }
 
-    /// Takes the result of an attempt that sent the `whole` chunk or the change. `is_over`: the deadline has passed.
+    /// Takes the result of an attempt that sent the `whole` chunk or the change. `is_over`: the
+    /// deadline has passed.
     pub(crate) fn attempted(&mut self, attempt: Attempt, whole: bool, is_over: bool) -> Then {
         let status = match attempt {
             Attempt::Done(reply, under) => {

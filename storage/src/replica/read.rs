@@ -6,8 +6,8 @@
 //! | is a follower, and the head has committed its version | its committed version |
 //! | is a follower, and the head perhaps has not | ask the head first |
 //!
-//! Readers never see a pending version: the head commits a version after all other replicas, and no replica shows it
-//! before that (`confirm`).
+//! Readers never see a pending version: the head commits a version after all other replicas, and no
+//! replica shows it before that (`confirm`).
 
 use types::{chunk::ChunkMeta, rpc::storage::ReadMode, version::ChunkVersion};
 
@@ -40,8 +40,8 @@ pub(crate) enum Confirmed {
     Perhaps,
 }
 
-/// Chooses the version. Look up `confirmed` *after* `meta`, because a version is listed as unconfirmed before it is
-/// committed.
+/// Chooses the version. Look up `confirmed` *after* `meta`, because a version is listed as
+/// unconfirmed before it is committed.
 pub(crate) fn choose(mode: ReadMode, meta: Option<&ChunkMeta>, confirmed: Confirmed) -> Choice {
     let Some(meta) = meta else {
         return Choice::NotFound;

@@ -1,7 +1,7 @@
 //! What a target may do in its chain now (protocol W1, W8, D1, M4).
 //!
-//! Every check uses the chain as this node knows it, and requires that the other side knows the same version. The
-//! side with the older version fetches a newer map.
+//! Every check uses the chain as this node knows it, and requires that the other side knows the
+//! same version. The side with the older version fetches a newer map.
 
 use types::{
     chain::Chain,
@@ -56,8 +56,8 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
-    /// The answer on the wire. It carries the version of this node's map, so that a peer with an older map refreshes
-    /// it.
+    /// The answer on the wire. It carries the version of this node's map, so that a peer with an
+    /// older map refreshes it.
     pub(crate) fn status(self, routing: RoutingVersion) -> Status {
         let code = match self {
             Self::LeaseExpired => StatusCode::LeaseExpired,
@@ -97,8 +97,8 @@ impl Standing<'_> {
             .ok_or(Refusal::NotOpen { target })
     }
 
-    /// Whether the target answers reads (D1). A serving target does so only when it is up to date, which means that
-    /// it has settled all pending versions from before.
+    /// Whether the target answers reads (D1). A serving target does so only when it is up to date,
+    /// which means that it has settled all pending versions from before.
     pub(crate) fn check_serving(&self, requested: ChainVersion) -> Result<(), Refusal> {
         let target = self.target;
         let state = self.base(requested)?;
@@ -255,7 +255,8 @@ mod tests {
         }
     }
 
-    /// Every chain of up to three targets, every target in it, every local state: exactly the right targets answer.
+    /// Every chain of up to three targets, every target in it, every local state: exactly the right
+    /// targets answer.
     #[test]
     fn roles_follow_the_public_and_the_local_state() {
         let mut chains: Vec<Vec<PublicState>> = vec![vec![]];

@@ -1,7 +1,9 @@
-//! Finds the chunks in which a syncing successor differs (protocol S2), by comparing two ordered pages.
+//! Finds the chunks in which a syncing successor differs (protocol S2), by comparing two ordered
+//! pages.
 //!
-//! The result may be out of date at once, which does no harm. Equal chunks stay equal, because every later write
-//! reaches the successor too (W9), and every difference is checked again under the chunk lock.
+//! The result may be out of date at once, which does no harm. Equal chunks stay equal, because
+//! every later write reaches the successor too (W9), and every difference is checked again under
+//! the chunk lock.
 
 use std::cmp::Ordering;
 
@@ -14,7 +16,8 @@ use types::{
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     pub(crate) chunks: Vec<ChunkMeta>,
-    /// Chunks from this one on may exist although they are not in the page; `None` when the page reaches the end.
+    /// Chunks from this one on may exist although they are not in the page; `None` when the page
+    /// reaches the end.
     pub(crate) complete_below: Option<ChunkId>,
 }
 
@@ -61,8 +64,9 @@ pub(crate) fn compare(mine: &Page, theirs: &Page) -> Differences {
     }
 }
 
-/// The sum of the newest versions of these chunks (protocol DU4). A pending version counts, because the commit of an acknowledged update
-/// need not be durable (W6). A removed chunk keeps its version (W12). So each update raises the sum.
+/// The sum of the newest versions of these chunks (protocol DU4). A pending version counts, because
+/// the commit of an acknowledged update need not be durable (W6). A removed chunk keeps its version
+/// (W12). So each update raises the sum.
 pub(crate) fn version_sum(chunks: &[ChunkMeta]) -> u64 {
     let newest = |meta: &ChunkMeta| {
         let pending = meta.pending.as_ref();
@@ -223,7 +227,8 @@ mod tests {
     }
 
     proptest! {
-        /// With any page length, the pages together show exactly the differences of the whole lists.
+        /// With any page length, the pages together show exactly the differences of the whole
+        /// lists.
         #[test]
         fn pages_of_any_length_find_all_differences(
             mine in prop::collection::btree_map(0..60_u32, 1..3_u32, 0..40),

@@ -1,5 +1,5 @@
-//! What the head does with a client's update: whether it is well formed (W1), and its steps under the chunk lock (W3,
-//! W5, W12).
+//! What the head does with a client's update: whether it is well formed (W1), and its steps under
+//! the chunk lock (W3, W5, W12).
 //!
 //! ```text
 //!   looked      -> Answer: it has run already, or it changes nothing
@@ -9,12 +9,14 @@
 //!   not_settled -> Make (a removal) or Fail
 //! ```
 //!
-//! **The rule about pending versions.** A pending version that an earlier attempt left behind may already be committed
-//! further down the chain. A different update must never take the same version number: a follower that has committed
-//! the old version would answer "already done" and drop the new one. So the head first settles the old version, which
-//! means that it forwards its content once more and commits it, and then runs the new update. When the old version
-//! cannot be settled because a disk is full or its bytes are damaged, a removal takes the version number *after* it
-//! instead. A removal does not depend on the old content, and late requests for the old version find a higher version.
+//! **The rule about pending versions.** A pending version that an earlier attempt left behind may
+//! already be committed further down the chain. A different update must never take the same version
+//! number: a follower that has committed the old version would answer "already done" and drop the
+//! new one. So the head first settles the old version, which means that it forwards its content
+//! once more and commits it, and then runs the new update. When the old version cannot be settled
+//! because a disk is full or its bytes are damaged, a removal takes the version number *after* it
+//! instead. A removal does not depend on the old content, and late requests for the old version
+//! find a higher version.
 
 use types::{
     chunk::{ChunkMeta, Update},
@@ -86,8 +88,8 @@ impl<'a> AtHead<'a> {
         (!is_allowed).then(|| Next::Fail(Status::new(StatusCode::Sealed, why()).refused()))
     }
 
-    /// The driver has looked: `known` is the result when this very update is known to be done, `meta` the chunk's
-    /// record.
+    /// The driver has looked: `known` is the result when this very update is known to be done,
+    /// `meta` the chunk's record.
     pub(crate) fn looked(&mut self, known: Option<UpdateDone>, meta: Option<&ChunkMeta>) -> Next {
         if let Some(done) = known {
             return Next::Answer(done);
@@ -120,8 +122,9 @@ impl<'a> AtHead<'a> {
         }
         let pending = before.pending.as_ref();
         let own = pending.and_then(|pending| pending.tag) == Some(self.item.tag);
-        // An earlier attempt of this update may have left the version, which may then still be committed. And if it is not
-        // known why the version could not be settled, the next attempt may succeed: a refusal would be final.
+        // An earlier attempt of this update may have left the version, which may then still be
+        // committed. And if it is not known why the version could not be settled, the next attempt
+        // may succeed: a refusal would be final.
         Next::Fail(if own || status.outcome == Outcome::Unknown {
             status.unknown()
         } else {
@@ -151,8 +154,9 @@ impl<'a> AtHead<'a> {
 
 /// Whether the update is valid for a chunk of this size and this payload (W1).
 ///
-/// This and `check_guard` must refuse everything that the engine would. The update is forwarded while it is written, so a head that cannot write
-/// it has to leave its chain. Otherwise any client could make it do that.
+/// This and `check_guard` must refuse everything that the engine would. The update is forwarded
+/// while it is written, so a head that cannot write it has to leave its chain. Otherwise any client
+/// could make it do that.
 pub(crate) fn check_update(
     update: Update,
     chunk_size: u32,
@@ -203,7 +207,8 @@ fn find(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Found {
     }
     let nothing_to_do = match update {
         Update::Remove => !meta.exists,
-        // The new version stops an append behind a hole that the truncate has shortened (protocol L8).
+        // The new version stops an append behind a hole that the truncate has shortened
+        // (protocol L8).
         Update::Truncate { .. } if item.guard != Guard::None => !meta.exists,
         Update::Truncate { length } => !meta.exists || meta.length <= length,
         Update::Extend { length } => meta.exists && meta.length >= length,
@@ -247,7 +252,8 @@ fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status
     }
 }
 
-/// The version that an update makes although the pending one could not be settled; `None`: the update fails, too.
+/// The version that an update makes although the pending one could not be settled; `None`: the
+/// update fails, too.
 fn passes_over(update: Update, meta: &ChunkMeta, status: &Status) -> Option<Found> {
     let pending = meta.pending.as_ref().filter(|pending| pending.exists)?;
     let is_permanent = match status.code {
@@ -537,9 +543,9 @@ mod tests {
         }
     }
 
-    /// Every update, with every pending version, every way to settle it, and every record found afterwards: what the
-    /// head does never takes the number of a pending version, and it refuses an update only when no attempt of it is
-    /// pending.
+    /// Every update, with every pending version, every way to settle it, and every record found
+    /// afterwards: what the head does never takes the number of a pending version, and it refuses
+    /// an update only when no attempt of it is pending.
     #[test]
     fn no_update_takes_the_number_of_a_version_that_may_be_committed_elsewhere() {
         let full = || Status::new(StatusCode::NoSpace, "full");

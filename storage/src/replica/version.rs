@@ -1,4 +1,5 @@
-//! The steps by which one replica makes one version of a chunk and commits it (protocol W6, W7, W10, W11).
+//! The steps by which one replica makes one version of a chunk and commits it
+//! (protocol W6, W7, W10, W11).
 //!
 //! ```text
 //!   a new version:                  WriteAndForward, or Write when the disk may be full
@@ -6,8 +7,9 @@
 //!   left pending by an attempt:       +-> Forward -> Commit
 //! ```
 //!
-//! `Forward` follows when the successor needs the chunk as it is pending here, or when the map changed meanwhile: a
-//! resync that started under the newer map may have passed this chunk before the version was pending here.
+//! `Forward` follows when the successor needs the chunk as it is pending here, or when the map
+//! changed meanwhile: a resync that started under the newer map may have passed this chunk before
+//! the version was pending here.
 //!
 //! What a failure leaves behind:
 //!
@@ -19,8 +21,8 @@
 //! | written | anything else | `Fail`: unknown. The version stays pending and is finished before the chunk's next update |
 //! | written | made with other content | `Leave` |
 //!
-//! When the chunk had a pending version before, nothing is discarded and nothing is refused: that version may have got
-//! further.
+//! When the chunk had a pending version before, nothing is discarded and nothing is refused: that
+//! version may have got further.
 
 use types::{
     checksum::Checksum,
@@ -83,7 +85,8 @@ pub(crate) fn size_class(length: u32) -> u32 {
 pub(crate) struct NotWritten {
     /// Refused, when nothing has changed here.
     pub(crate) status: Status,
-    /// Stored bytes that the new version keeps cannot be read, and a predecessor can send the whole chunk instead.
+    /// Stored bytes that the new version keeps cannot be read, and a predecessor can send the whole
+    /// chunk instead.
     pub(crate) wants_whole: bool,
 }
 
@@ -132,8 +135,8 @@ impl Steps {
         Self { before, made }
     }
 
-    /// The first step. `has_space`: the disk certainly has space for the version, so it may be forwarded before it is
-    /// written (W7).
+    /// The first step. `has_space`: the disk certainly has space for the version, so it may be
+    /// forwarded before it is written (W7).
     pub(crate) fn first(&self, has_space: bool) -> Step {
         match self.before {
             Before::This(_) => Step::Forward,
@@ -142,8 +145,8 @@ impl Steps {
         }
     }
 
-    /// The version was written here or not, and forwarded meanwhile as far as possible. `now` is the version of the
-    /// chain.
+    /// The version was written here or not, and forwarded meanwhile as far as possible. `now` is
+    /// the version of the chain.
     pub(crate) fn written(
         &mut self,
         written: Result<Made, NotWritten>,
@@ -226,8 +229,8 @@ mod tests {
         is_here: bool,
         /// A replica behind may hold the version.
         may_be_behind: bool,
-        /// Every replica behind has committed the same content, or there is none: known under the newest map, with the
-        /// version pending here.
+        /// Every replica behind has committed the same content, or there is none: known under the
+        /// newest map, with the version pending here.
         is_settled_behind: bool,
     }
 

@@ -1,5 +1,6 @@
-//! Makes one version of one chunk, here and at every replica behind this one, and commits it (protocol W6 to W11).
-//! `replica::version` decides which steps are necessary, and this module performs them.
+//! Makes one version of one chunk, here and at every replica behind this one, and commits it
+//! (protocol W6 to W11). `replica::version` decides which steps are necessary, and this module
+//! performs them.
 
 use common::env::{Instant, Mistake};
 use engine::{EngineError, Hashed, UpdateRequest};
@@ -21,10 +22,12 @@ use crate::{
     target::Target,
 };
 
-/// Makes a version and commits it. The caller holds the chunk lock. `had_pending`: another version was pending before.
+/// Makes a version and commits it. The caller holds the chunk lock. `had_pending`: another version
+/// was pending before.
 ///
 /// # Errors
-/// After a refusal nothing of the version remains. Otherwise it may be pending here and made behind this replica.
+/// After a refusal nothing of the version remains. Otherwise it may be pending here and made behind
+/// this replica.
 pub(crate) async fn make(
     node: &Node,
     target: &Target,
@@ -44,12 +47,12 @@ pub(crate) async fn make(
     Ok(done)
 }
 
-/// Finishes the version that an earlier attempt left pending. The caller holds the chunk lock. `content` is the content
-/// of that version, when the caller has it.
+/// Finishes the version that an earlier attempt left pending. The caller holds the chunk lock.
+/// `content` is the content of that version, when the caller has it.
 ///
 /// # Errors
-/// The version stays pending then, even when the successor refuses it: an earlier request may still be on its way
-/// there.
+/// The version stays pending then, even when the successor refuses it: an earlier request may still
+/// be on its way there.
 pub(crate) async fn settle(
     node: &Node,
     target: &Target,
@@ -181,7 +184,8 @@ fn not_written(node: &Node, target: &Target, chunk: ChunkId, error: EngineError)
     }
 }
 
-/// Commits the version that is pending here, and remembers the result for a repetition of the update.
+/// Commits the version that is pending here, and remembers the result for a repetition of the
+/// update.
 async fn commit(node: &Node, target: &Target, new: &NewVersion) -> Result<UpdateDone, Status> {
     let engine = target.disk.engine()?;
     let version = target.view().chain.version;

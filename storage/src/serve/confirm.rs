@@ -1,13 +1,15 @@
 //! Asks the head which versions it has committed (protocol D2, W7).
 //!
-//! A replica forwards an update while its own durable write is under way. So a follower may have committed a version
-//! that a replica before it does not have after a power loss, and any of them may return first. The head commits
-//! last: what it has committed is durable everywhere, and only that is shown to readers. A follower therefore
-//! remembers the versions that it has committed and the head perhaps has not. A read of such a version asks the head
-//! first, and a background task asks about them in batches.
+//! A replica forwards an update while its own durable write is under way. So a follower may have
+//! committed a version that a replica before it does not have after a power loss, and any of them
+//! may return first. The head commits last: what it has committed is durable everywhere, and only
+//! that is shown to readers. A follower therefore remembers the versions that it has committed and
+//! the head perhaps has not. A read of such a version asks the head first, and a background task
+//! asks about them in batches.
 //!
-//! The list is lost when the process ends. That loses nothing: a target that returns is resynced before it serves,
-//! and the target that resyncs it first has the head confirm all that it holds itself (`everything`).
+//! The list is lost when the process ends. That loses nothing: a target that returns is resynced
+//! before it serves, and the target that resyncs it first has the head confirm all that it holds
+//! itself (`everything`).
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -29,7 +31,8 @@ use crate::{
     target::{Target, unconfirmed},
 };
 
-/// How long versions are collected before the head is asked about them. A read that needs one earlier asks at once.
+/// How long versions are collected before the head is asked about them. A read that needs one
+/// earlier asks at once.
 const GATHER: Duration = Duration::from_millis(50);
 /// The longest pause after questions that confirmed nothing.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -39,8 +42,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const IN_VAIN_MAX: u32 = 10;
 /// How long the head waits for one chunk. Its answer for all chunks has to arrive in time.
 const WAIT_LIMIT: Duration = Duration::from_secs(1);
-/// How long it waits for a chunk lock before it checks the version again. Updates that wait for the lock run first, and
-/// one of them may make the version.
+/// How long it waits for a chunk lock before it checks the version again. Updates that wait for the
+/// lock run first, and one of them may make the version.
 const LOCK_LIMIT: Duration = Duration::from_millis(20);
 /// Chunks of one question that the head waits for at a time.
 const WAITS_PARALLEL: usize = 64;
@@ -92,7 +95,8 @@ async fn until_confirmed(
         return Ok(());
     }
     if let Err(status) = ask(node, target, &open, deadline).await {
-        // The status of the head is not returned: the client would take this node for one that does not answer.
+        // The status of the head is not returned: the client would take this node for one that does
+        // not answer.
         let why = format!("the head has not said whether it has committed this: {status}");
         return Err(Status::new(StatusCode::VersionGone, why));
     }
@@ -182,8 +186,8 @@ pub(crate) async fn run(node: Arc<Node>, target: Arc<Target>, mut end: ShutdownS
     }
 }
 
-/// Returns the version that the head has committed of each chunk. Waits for updates under way, and finishes pending
-/// versions.
+/// Returns the version that the head has committed of each chunk. Waits for updates under way, and
+/// finishes pending versions.
 ///
 /// # Errors
 /// When this is not the head.
@@ -220,8 +224,8 @@ fn committed(target: &Target, chunk: ChunkId) -> Result<ChunkVersion, Status> {
     Ok(meta.map_or(ChunkVersion(0), |meta| meta.commit_version))
 }
 
-/// Waits until a version is committed here, or finishes it when it is pending. Returns the version that is committed
-/// then.
+/// Waits until a version is committed here, or finishes it when it is pending. Returns the version
+/// that is committed then.
 async fn wait(
     node: &Node,
     target: &Target,

@@ -1,5 +1,6 @@
-//! Lists the chunks that a file has on a chain (protocol K5), for a client that removes them one by one, and the
-//! files that have chunks on a chain, for an operator who looks for chunks without a file (N7).
+//! Lists the chunks that a file has on a chain (protocol K5), for a client that removes them one by
+//! one, and the files that have chunks on a chain, for an operator who looks for chunks without a
+//! file (N7).
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +26,8 @@ use crate::{
 const LIMIT_MAX: usize = 1024;
 /// Records read from the engine at a time.
 const PAGE: usize = 1024;
-/// Pages read for one answer at most. A page may hold nothing but the last versions of removed chunks.
+/// Pages read for one answer at most. A page may hold nothing but the last versions of removed
+/// chunks.
 const PAGES_MAX: usize = 64;
 /// How long one answer verifies chunks.
 const VERIFY_TIME: Duration = Duration::from_millis(500);
@@ -128,7 +130,8 @@ pub(crate) async fn measure_files(
     Ok(MeasureFilesReply { files, next: from })
 }
 
-/// A page of the chunks of a serving target, for an operator who compares the replicas (protocol CK2).
+/// A page of the chunks of a serving target, for an operator who compares the replicas
+/// (protocol CK2).
 ///
 /// # Errors
 /// When the target does not serve.
@@ -148,7 +151,8 @@ pub(crate) async fn check_chunks(
         (request.limit as usize).clamp(1, LIMIT_MAX),
     );
     if limit == 1 && !target.is_follower() {
-        // An update can be committed at the tail before the head has a record of it. So a second look waits for its end.
+        // An update can be committed at the tail before the head has a record of it. So a second
+        // look waits for its end.
         drop(target.lock_chunk(&node.env, request.from, deadline).await?);
     }
     let mut chunks = engine.list(target.id, request.from, limit)?;

@@ -1,5 +1,5 @@
-//! Forwards one version to the successor (protocol W7 to W9). `replica::forward` makes the decisions. This module sends
-//! the requests, waits, and reads the map.
+//! Forwards one version to the successor (protocol W7 to W9). `replica::forward` makes the
+//! decisions. This module sends the requests, waits, and reads the map.
 
 use std::time::Duration;
 
@@ -35,7 +35,8 @@ use crate::{
     target::{Target, View},
 };
 
-/// How long one attempt may take, so that a successor that hangs is asked again under the newest map.
+/// How long one attempt may take, so that a successor that hangs is asked again under the newest
+/// map.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -88,7 +89,8 @@ impl<'a> Forwarder<'a> {
     /// Forwards the version. See `Forward::next` for `is_pending_here`.
     pub(crate) async fn run(&mut self, is_pending_here: bool) -> Forwarded {
         let (node, target) = (self.node, self.target);
-        // Counts over all attempts: when the system refuses the connection, each attempt ends at once.
+        // Counts over all attempts: when the system refuses the connection, each attempt ends at
+        // once.
         tokio::select! {
             forwarded = self.run_attempts(is_pending_here) => forwarded,
             never = reach::doubt(node, target) => match never {},

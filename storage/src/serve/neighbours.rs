@@ -1,5 +1,5 @@
-//! Checks that a request between storage nodes comes from the node that has the right place in the chain (protocol AU15). So a stolen
-//! node reaches only the chains whose chunks it has anyway.
+//! Checks that a request between storage nodes comes from the node that has the right place in the
+//! chain (protocol AU15). So a stolen node reaches only the chains whose chunks it has anyway.
 
 use net::Incoming;
 use types::{
@@ -26,7 +26,8 @@ pub(crate) fn storage_node(incoming: &Incoming) -> Option<&Principal> {
     principal.filter(|principal| principal.role == Role::Storage)
 }
 
-/// Checks a request if a storage node has sent it to a protected node. The role of all others decides what they may do.
+/// Checks a request if a storage node has sent it to a protected node. The role of all others
+/// decides what they may do.
 ///
 /// # Errors
 /// `WrongRole`; `ChainVersionMismatch` if the request is for another version of the chain.

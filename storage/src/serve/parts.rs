@@ -1,9 +1,9 @@
-//! Runs the parts of one request at its server (protocol W13, D4). The parts run in parallel, and each has a result
-//! of its own.
+//! Runs the parts of one request at its server (protocol W13, D4). The parts run in parallel, and
+//! each has a result of its own.
 //!
-//! A caller that accepts results one by one gets each as soon as it is known. Results that are known at the same time
-//! are sent together. No part waits until results are sent, so a caller that does not read them cannot stop an
-//! update.
+//! A caller that accepts results one by one gets each as soon as it is known. Results that are
+//! known at the same time are sent together. No part waits until results are sent, so a caller that
+//! does not read them cannot stop an update.
 
 use std::{panic::AssertUnwindSafe, pin::pin, task::Poll};
 
@@ -18,7 +18,8 @@ use types::status::{Status, StatusCode};
 
 use crate::node::Node;
 
-/// The results of some parts, with their numbers. Without numbers, these are the results of all parts, in order.
+/// The results of some parts, with their numbers. Without numbers, these are the results of all
+/// parts, in order.
 pub(crate) type Results<T> = (Vec<u16>, Vec<Result<T, Status>>);
 
 /// How many parts run at a time, and whether the caller accepts results one by one.
@@ -28,8 +29,8 @@ pub(crate) struct Manner {
     pub(crate) in_parts: bool,
 }
 
-/// One part of a request. When it panics, only this part fails; otherwise the panic would stop the other parts as
-/// well.
+/// One part of a request. When it panics, only this part fails; otherwise the panic would stop the
+/// other parts as well.
 pub(crate) fn part<'a, T>(
     method: &'static str,
     part: impl Future<Output = Result<T, Status>> + Send + 'a,
@@ -57,7 +58,8 @@ pub(crate) async fn run<T, F: Future<Output = ()>>(
         return (Vec::new(), vec![only.await]);
     }
     let mut all = pin!(run_all(parts, manner, tell));
-    // The requests of all parts to a disk are sent together, and with those of other requests that are about to run.
+    // The requests of all parts to a disk are sent together, and with those of other requests that
+    // are about to run.
     let disks = node.disks();
     let engines = disks.iter().filter_map(|disk| disk.engine().ok());
     let held: Vec<_> = engines.map(Engine::hold).collect();
@@ -121,7 +123,8 @@ where
     (Vec::new(), results.collect())
 }
 
-/// When results cannot be sent, the caller is gone or has named wrong buffers. The parts run on all the same.
+/// When results cannot be sent, the caller is gone or has named wrong buffers. The parts run on all
+/// the same.
 pub(crate) fn note(told: Result<(), Status>) {
     if let Err(status) = told {
         tracing::debug!(%status, "results were lost");
@@ -165,7 +168,8 @@ mod tests {
         assert_eq!(ended.load(Ordering::Relaxed), 3);
     }
 
-    /// Each result is sent while the next part still runs, except the last one, which is in the reply.
+    /// Each result is sent while the next part still runs, except the last one, which is in the
+    /// reply.
     #[tokio::test]
     async fn results_are_told_while_other_parts_run() {
         let gates = &[0; 4].map(|_| Semaphore::new(0));

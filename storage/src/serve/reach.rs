@@ -1,11 +1,12 @@
 //! Finds out whether the successor can be reached (protocol S1, W8, W9).
 //!
-//! Every write of the chain waits for the successor. When the successor reaches the manager but not its predecessor,
-//! only the predecessor knows that. So the predecessor sends small requests to the successor. If it gets no answer for
-//! a while, because requests are lost or connections are refused, it reports this in its heartbeats. While it does, the
-//! manager counts a syncing target as Offline, because no acknowledged write depends on this target. The manager asks a
-//! serving target to step down instead, because clients may read from it until then. After that, it is resynced like
-//! any other target.
+//! Every write of the chain waits for the successor. When the successor reaches the manager but not
+//! its predecessor, only the predecessor knows that. So the predecessor sends small requests to the
+//! successor. If it gets no answer for a while, because requests are lost or connections are
+//! refused, it reports this in its heartbeats. While it does, the manager counts a syncing target
+//! as Offline, because no acknowledged write depends on this target. The manager asks a serving
+//! target to step down instead, because clients may read from it until then. After that, it is
+//! resynced like any other target.
 //!
 //! | the successor | what the predecessor does |
 //! | --- | --- |
@@ -35,13 +36,13 @@ use crate::{
     target::{Target, View},
 };
 
-/// A target that does not answer for this long is cut off. As long as a lease with its margin, so that this is as
-/// fast as finding a dead node.
+/// A target that does not answer for this long is cut off. As long as a lease with its margin, so
+/// that this is as fast as finding a dead node.
 const ANSWER_LIMIT: Duration = Duration::from_millis(2500);
 /// How long one such request may take. It may be lost.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
-/// If a request took this much longer than its limit, this process was not running for a while. Such a request says
-/// nothing about the successor.
+/// If a request took this much longer than its limit, this process was not running for a while.
+/// Such a request says nothing about the successor.
 const LATE: Duration = Duration::from_secs(2);
 /// How long an update waits for the successor before the successor is asked.
 const DOUBT_AFTER: Duration = Duration::from_millis(300);
@@ -77,7 +78,8 @@ pub(crate) fn cut_off(target: &Target) -> Vec<TargetId> {
     lost
 }
 
-/// Runs while an update waits for the successor of `target`, and has that successor asked regularly.
+/// Runs while an update waits for the successor of `target`, and has that successor asked
+/// regularly.
 pub(crate) async fn doubt(node: &Node, target: &Target) -> Infallible {
     loop {
         node.env.sleep(DOUBT_AFTER).await;

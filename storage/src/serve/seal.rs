@@ -1,7 +1,8 @@
 //! Seals layers at the head of a chain (protocol LY4).
 //!
-//! The marker of a layer is the record of a removed chunk, whose version says what the layer is. Such a record needs no space on the
-//! disk, is kept for ever (W12), and is copied by a resync like any other.
+//! The marker of a layer is the record of a removed chunk, whose version says what the layer is.
+//! Such a record needs no space on the disk, is kept for ever (W12), and is copied by a resync like
+//! any other.
 
 use common::env::{Instant, Mistake};
 use futures::future::join_all;
@@ -25,7 +26,8 @@ use crate::{
 /// Records read from the engine at a time.
 const PAGE: usize = 1024;
 
-/// Returns when the markers are durable on all serving replicas, and no chunk of the layers can change any more.
+/// Returns when the markers are durable on all serving replicas, and no chunk of the layers can
+/// change any more.
 ///
 /// # Errors
 /// When this is not the head, or a version cannot be made. Some of the layers may be sealed then.
@@ -61,7 +63,8 @@ impl Sealing<'_> {
         if self.request.marker == Marker::Retired {
             return Ok(None);
         }
-        // An update that has not seen the marker holds the lock of its chunk until its version is committed or pending.
+        // An update that has not seen the marker holds the lock of its chunk until its version is
+        // committed or pending.
         if !self.node.env.makes_mistake(Mistake::SealWithoutWaiting) {
             for chunk in self.target.locked_chunks(layer) {
                 self.settle(chunk).await?;

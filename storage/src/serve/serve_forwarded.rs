@@ -1,4 +1,5 @@
-//! Runs a predecessor's change at its successor (protocol W5, W8, W9, S2, S3). `replica::follow` decides what to do.
+//! Runs a predecessor's change at its successor (protocol W5, W8, W9, S2, S3). `replica::follow`
+//! decides what to do.
 
 use std::sync::atomic::Ordering;
 
@@ -21,7 +22,8 @@ use crate::{
     target::Target,
 };
 
-/// So many chunks whose committed version a resync undoes are named in the log. The others are only counted.
+/// So many chunks whose committed version a resync undoes are named in the log. The others are only
+/// counted.
 pub(crate) const UNDONE_NAMED_MAX: u64 = 100;
 
 /// Makes the change. Returns when this replica and all replicas behind it have committed it.
@@ -55,7 +57,8 @@ pub(crate) async fn forward(
     let engine = target.disk.engine()?;
     let key = target.key(request.chunk);
     let meta = engine.get(key)?;
-    // The pending version of a syncing target is older than its resync, and no other replica depends on it.
+    // The pending version of a syncing target is older than its resync, and no other replica
+    // depends on it.
     let mut had_pending =
         state == PublicState::Serving && meta.as_ref().is_some_and(|meta| meta.pending.is_some());
     let follow = on_forward(state, &request, meta.as_ref());
@@ -127,8 +130,8 @@ fn missing(request: &ForwardRequest, held: Option<&ChunkMeta>) -> Status {
     Status::new(StatusCode::MissingUpdate, why).refused()
 }
 
-/// Remembers the result under the update's tag, in case this replica becomes the head and the client repeats the
-/// update.
+/// Remembers the result under the update's tag, in case this replica becomes the head and the
+/// client repeats the update.
 fn learn(node: &Node, target: &Target, meta: Option<&ChunkMeta>, request: &ForwardRequest) {
     if let (Some(tag), Some(meta)) = (request.tag, meta)
         && meta.tag == Some(tag)
@@ -140,8 +143,8 @@ fn learn(node: &Node, target: &Target, meta: Option<&ChunkMeta>, request: &Forwa
     }
 }
 
-/// A syncing target with a full disk must not block the writes of the chain. It leaves the chain, and the predecessor
-/// continues without it.
+/// A syncing target with a full disk must not block the writes of the chain. It leaves the chain,
+/// and the predecessor continues without it.
 fn full_while_syncing(node: &Node, target: &Target, state: PublicState, status: Status) -> Status {
     if state != PublicState::Syncing || status.code != StatusCode::NoSpace {
         return status;
@@ -156,8 +159,8 @@ fn full_while_syncing(node: &Node, target: &Target, state: PublicState, status: 
     }
 }
 
-/// Whether version, change and payload fit together. After the highest version a chunk could not change any more, so
-/// no head makes it.
+/// Whether version, change and payload fit together. After the highest version a chunk could not
+/// change any more, so no head makes it.
 fn check_shape(request: &ForwardRequest, payload: Option<&SharedBuf>) -> Result<(), Status> {
     let version = request.update_version.0;
     if request.change.is_some() && !(1..=VERSION_MAX).contains(&version) {
@@ -173,8 +176,9 @@ fn check_shape(request: &ForwardRequest, payload: Option<&SharedBuf>) -> Result<
     Err(Status::new(StatusCode::InvalidArgument, why).refused())
 }
 
-/// Warns if a change of the predecessor lowers or removes the committed version of a chunk (DU5). The chunk is replaced nevertheless:
-/// a follower commits before the head, so this version may never have been acknowledged.
+/// Warns if a change of the predecessor lowers or removes the committed version of a chunk (DU5).
+/// The chunk is replaced nevertheless: a follower commits before the head, so this version may
+/// never have been acknowledged.
 fn note_undone(target: &Target, held: Option<&ChunkMeta>, request: &ForwardRequest) {
     let Some(held) = held.filter(|held| held.commit_version > request.update_version) else {
         return;

@@ -33,7 +33,8 @@ use crate::{
 
 pub(crate) use self::batch::read_all;
 
-/// How many times a read is tried again when the version was replaced while it was read or confirmed.
+/// How many times a read is tried again when the version was replaced while it was read or
+/// confirmed.
 const LOOKS_MAX: u32 = 16;
 /// The pause before the second attempt. It grows with each attempt.
 const LOOK_PAUSE: Duration = Duration::from_millis(1);
@@ -65,7 +66,8 @@ async fn read(
     })
 }
 
-/// Tells a client that its stack is old (protocol LY9). The marker is looked up last, because it is set before chunks are removed.
+/// Tells a client that its stack is old (protocol LY9). The marker is looked up last, because it is
+/// set before chunks are removed.
 fn check_layer(
     node: &Node,
     item: &ReadItem,
@@ -125,13 +127,15 @@ async fn read_range(
         mode
     };
     for look in 0..LOOKS_MAX {
-        // Each look is a read of its own, so it needs the lease and the right chain version at its start.
+        // Each look is a read of its own, so it needs the lease and the right chain version at its
+        // start.
         let now = if look == 0 {
             view.clone()
         } else {
             target.view()
         };
-        // An old version may have bytes that were cut off before this client was allowed to read the file.
+        // An old version may have bytes that were cut off before this client was allowed to read
+        // the file.
         if mode != ReadMode::Stored || incoming.limited().is_some() {
             node.check(&target, &now, serving)?;
         }
@@ -204,7 +208,8 @@ async fn take(
         Side::Committed => ReadVersion::Committed,
         Side::Pending => ReadVersion::Pending,
     };
-    // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with them.
+    // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with
+    // them.
     let wanted = item.length.min(length - item.offset);
     let push_permit = incoming.permit_push(wanted as usize).await?;
     let read = engine.read(key, read_version, item.offset, item.length);
@@ -233,7 +238,8 @@ fn push_of(item: &ReadItem, data: SharedBuf) -> Push {
     }
 }
 
-/// What follows from an error of the engine: `None` when the version is gone. Reports a damaged disk.
+/// What follows from an error of the engine: `None` when the version is gone. Reports a damaged
+/// disk.
 fn failed(
     node: &Node,
     target: &Target,

@@ -31,7 +31,8 @@ use crate::{
 /// Runs one update of a client. Returns when it is durable and committed on every serving replica.
 ///
 /// # Errors
-/// `Status::outcome` says whether the update may have run. If so, a retry with the same tag finds out.
+/// `Status::outcome` says whether the update may have run. If so, a retry with the same tag finds
+/// out.
 pub(crate) async fn update(
     node: &Node,
     item: UpdateItem,
@@ -181,7 +182,8 @@ fn look(target: &Target, item: &UpdateItem, at_head: &mut AtHead<'_>) -> Result<
     Ok(at_head.looked(None, meta.as_ref()))
 }
 
-/// Compares the payload with its checksum (W1). Each replica does this once, before anything else uses the payload.
+/// Compares the payload with its checksum (W1). Each replica does this once, before anything else
+/// uses the payload.
 pub(crate) fn check_payload(
     payload: Option<SharedBuf>,
     checksum: Checksum,
@@ -198,8 +200,8 @@ pub(crate) fn check_payload(
     Err(Status::new(StatusCode::ChecksumMismatch, why).refused())
 }
 
-/// An update that `DedupTable::begin` admitted. Releases the channel when it is dropped without a result, even by a
-/// panic.
+/// An update that `DedupTable::begin` admitted. Releases the channel when it is dropped without a
+/// result, even by a panic.
 struct Admitted<'a> {
     node: &'a Node,
     target: Arc<Target>,

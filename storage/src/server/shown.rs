@@ -81,7 +81,8 @@ impl Meter {
     }
 }
 
-/// Why the next server must not be stopped yet (protocol OP33). A broken disk is no reason: it would block an upgrade for ever.
+/// Why the next server must not be stopped yet (protocol OP33). A broken disk is no reason: it
+/// would block an upgrade for ever.
 pub(super) fn why_not_whole(node: &Node) -> BTreeMap<&'static str, String> {
     let mut reasons = node.readiness.reasons();
     reasons.retain(|part, _| *part == "mgmtd");

@@ -1,4 +1,5 @@
-//! Which targets the next heartbeat has to look at, so that its cost does not depend on the others (protocol M10).
+//! Which targets the next heartbeat has to look at, so that its cost does not depend on the others
+//! (protocol M10).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The local state of a target, as a function of the public state that the manager decided (protocol C5, C6).
+//! The local state of a target, as a function of the public state that the manager decided
+//! (protocol C5, C6).
 //!
 //! | local | public | step |
 //! | --- | --- | --- |
@@ -11,9 +12,10 @@
 //! | UpToDate | Serving, or Syncing as before | stay |
 //! | UpToDate | Syncing after anything else, Waiting, LastServing, Offline | reopen, then Online |
 //!
-//! The table of clients' channels (W2) describes the data of this target. A resync from another replica may undo some
-//! of these updates, so the table is cleared first, which is part of reopening. This concerns a target that served
-//! last but did not return first, and one whose resync was interrupted.
+//! The table of clients' channels (W2) describes the data of this target. A resync from another
+//! replica may undo some of these updates, so the table is cleared first, which is part of
+//! reopening. This concerns a target that served last but did not return first, and one whose
+//! resync was interrupted.
 
 use types::target::{LocalState, PublicState};
 
@@ -27,7 +29,8 @@ pub(crate) enum Step {
     Settle,
 }
 
-/// The step from `local` when the public state is `public` now and was `before`. `None`: maps were missed.
+/// The step from `local` when the public state is `public` now and was `before`. `None`: maps were
+/// missed.
 pub(crate) fn step(local: LocalState, before: Option<PublicState>, public: PublicState) -> Step {
     match (local, public) {
         (LocalState::Offline, PublicState::LastServing | PublicState::Offline)
@@ -67,8 +70,9 @@ fn is_clean(before: Option<PublicState>, public: PublicState) -> bool {
     }
 }
 
-/// Whether a target that is not on its disk may be created there. This is allowed only while no data of the target
-/// can exist, or while nothing depends on them. A lost disk must never be taken for an empty one.
+/// Whether a target that is not on its disk may be created there. This is allowed only while no
+/// data of the target can exist, or while nothing depends on them. A lost disk must never be taken
+/// for an empty one.
 pub(crate) fn may_create(was_created: bool, public: PublicState) -> bool {
     match public {
         PublicState::Offline | PublicState::Waiting => true,

@@ -1,8 +1,9 @@
-//! The progress of a resync, for operators. Heartbeats carry it to the manager, and `penstock admin chain show`
-//! prints it.
+//! The progress of a resync, for operators. Heartbeats carry it to the manager, and
+//! `penstock admin chain show` prints it.
 //!
-//! Totals are those of the target that drives the resync, read at the start of each page, so they include what
-//! clients write meanwhile. Bytes are the space that chunks take; only `sent_bytes` counts bytes of content.
+//! Totals are those of the target that drives the resync, read at the start of each page, so they
+//! include what clients write meanwhile. Bytes are the space that chunks take; only `sent_bytes`
+//! counts bytes of content.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -102,7 +103,8 @@ impl Progress {
         (self.pages.chunks + self.page.chunks, self.sent.chunks)
     }
 
-    /// The report for the manager. Also takes the samples, because it is called with every heartbeat.
+    /// The report for the manager. Also takes the samples, because it is called with every
+    /// heartbeat.
     pub(crate) fn report(&mut self, now: Instant) -> ResyncReport {
         let mut done = self.pages;
         done.add(self.page);

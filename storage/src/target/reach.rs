@@ -5,16 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 use common::env::Instant;
 use types::id::TargetId;
 
-/// The shortest and longest time before a target that was cut off is asked again, so that it cannot block the chain
-/// again at once.
+/// The shortest and longest time before a target that was cut off is asked again, so that it cannot
+/// block the chain again at once.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(40);
 
-/// The successors that a target cannot reach, and those that it could not reach since it resynced them.
+/// The successors that a target cannot reach, and those that it could not reach since it resynced
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct Reach {
-    /// The targets that are cut off, and when each is asked again. There may be several, because another one is
-    /// resynced meanwhile.
+    /// The targets that are cut off, and when each is asked again. There may be several, because
+    /// another one is resynced meanwhile.
     lost: BTreeMap<TargetId, Instant>,
     /// The last pause of each target that was cut off since its last complete resync.
     pauses: BTreeMap<TargetId, Duration>,

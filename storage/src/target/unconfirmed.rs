@@ -1,5 +1,5 @@
-//! The versions that a follower has committed and its head perhaps has not (protocol D2, W7). `confirm` asks the head
-//! about them.
+//! The versions that a follower has committed and its head perhaps has not (protocol D2, W7).
+//! `confirm` asks the head about them.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -15,7 +15,8 @@ pub(crate) struct Unconfirmed {
 }
 
 impl Unconfirmed {
-    /// Called before the version is committed, so that no reader sees the version without this entry.
+    /// Called before the version is committed, so that no reader sees the version without this
+    /// entry.
     pub(crate) fn add(&self, chunk: ChunkId, version: ChunkVersion) {
         self.versions.lock().insert(chunk, version);
         self.added.notify_one();

@@ -1,4 +1,5 @@
-//! Several updates or ranges in one request (protocol W13, D4): each one runs, fails and is answered independently.
+//! Several updates or ranges in one request (protocol W13, D4): each one runs, fails and is
+//! answered independently.
 
 use std::{sync::Arc, time::Duration};
 
@@ -137,7 +138,8 @@ async fn each_update_of_a_request_has_its_own_result() {
     }
 }
 
-/// One update cannot get its chunk lock. The others of its request are committed everywhere meanwhile.
+/// One update cannot get its chunk lock. The others of its request are committed everywhere
+/// meanwhile.
 #[tokio::test]
 async fn updates_of_a_request_do_not_wait_for_each_other() {
     let cluster = Cluster::start(2).await;
@@ -168,8 +170,8 @@ async fn updates_of_a_request_do_not_wait_for_each_other() {
     assert_eq!(outcomes(&results.unwrap()), vec![Ok(1); count as usize]);
 }
 
-/// A client that lost a reply sends the same request again. Updates that ran must not run twice, and the others run
-/// now.
+/// A client that lost a reply sends the same request again. Updates that ran must not run twice,
+/// and the others run now.
 #[tokio::test]
 async fn a_request_that_comes_again_is_answered_from_each_tag() {
     let cluster = Cluster::start(3).await;

@@ -27,8 +27,8 @@ fn content(start: &[u8]) -> Vec<u8> {
     content
 }
 
-/// Overwrites the stored bytes of a chunk without the engine: in its slot, and in the log, where small updates are
-/// until they are folded.
+/// Overwrites the stored bytes of a chunk without the engine: in its slot, and in the log, where
+/// small updates are until they are folded.
 pub(super) async fn rot(cluster: &Cluster, id: u64, chunk: ChunkId) {
     let key = cluster.target(id).key(chunk);
     let engine = cluster.engine(id);

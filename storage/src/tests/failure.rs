@@ -57,8 +57,8 @@ async fn a_promoted_head_answers_the_retry_of_a_write_it_followed() {
     assert_eq!(bytes, b"then");
 }
 
-/// Restarts both replicas of a chain one after the other. Each is resynced from the other. Returns when both serve,
-/// in this order.
+/// Restarts both replicas of a chain one after the other. Each is resynced from the other. Returns
+/// when both serve, in this order.
 async fn restart_one_by_one(cluster: &Cluster) {
     for (stays, leaves) in [(1, 2), (2, 1)] {
         cluster.kill(leaves).await;
@@ -137,7 +137,8 @@ async fn what_a_resync_takes_away_is_not_answered() {
         cluster.wait_local(id, LocalState::Online).await;
         cluster.wait_chain(id).await;
     }
-    // Target 1 returns first. Target 2 has kept its table of channels for as long as it might have been the first.
+    // Target 1 returns first. Target 2 has kept its table of channels for as long as it might have
+    // been the first.
     let known = |cluster: &Cluster| cluster.engine(2).channels(TargetId(2)).unwrap();
     assert!(
         known(&cluster)
@@ -264,7 +265,8 @@ async fn a_removal_passes_over_what_a_full_tail_refuses() {
         for id in ids {
             leave_pending(&cluster, *id, chunk(index), &block, tag(0, seq)).await;
         }
-        // Its own retry must not be told that nothing remains, because the version may still be committed.
+        // Its own retry must not be told that nothing remains, because the version may still be
+        // committed.
         let retry = cluster.write_item(chunk(index), 0, &block, tag(0, seq));
         let unclear = cluster.update(1, retry, &block, LONG).await.unwrap_err();
         assert_eq!(unclear.outcome, Outcome::Unknown, "{unclear}");
@@ -345,7 +347,8 @@ async fn a_full_tail_fails_the_write_and_leaves_nothing_behind() {
     assert_eq!(cluster.contents(1), cluster.contents(3));
 }
 
-/// Simulated seed 4181: a copy of the request arrived seconds after the refusal, when the disk had space again.
+/// Simulated seed 4181: a copy of the request arrived seconds after the refusal, when the disk had
+/// space again.
 #[tokio::test]
 async fn a_late_copy_of_a_refused_update_does_not_run() {
     let cluster = Cluster::start_with(&[2 << 20]).await;

@@ -1,5 +1,5 @@
-//! Requests and replies that make no sense. Stored data stay, records stay consistent, and the node continues to
-//! serve.
+//! Requests and replies that make no sense. Stored data stay, records stay consistent, and the node
+//! continues to serve.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,7 +32,8 @@ use super::cluster::{CHAIN, CHUNK_SIZE, Cluster, Offline, Serving, Syncing, chun
 
 /// The payload of every request: 4,096 bytes, and a source of another length.
 const PAYLOAD: [u8; 4096] = [7; 4096];
-/// The file that requests are about. The chunks that must not change belong to another file (`chunk`).
+/// The file that requests are about. The chunks that must not change belong to another file
+/// (`chunk`).
 const FILE: InodeId = InodeId(1000);
 /// A node that allocated what requests announce would hold many gigabytes.
 const GROWTH_MAX: u64 = 2 << 30;
@@ -276,8 +277,8 @@ async fn keep(cluster: &Cluster) -> Vec<Vec<u8>> {
     contents
 }
 
-/// Checks that these chunks are unchanged at every replica and that the engines are consistent, and makes one more
-/// write.
+/// Checks that these chunks are unchanged at every replica and that the engines are consistent, and
+/// makes one more write.
 async fn expect_sound(cluster: &Cluster, ids: &[u64], kept: &[Vec<u8>]) {
     assert_eq!(panics::take(), Vec::<String>::new());
     for &id in ids {

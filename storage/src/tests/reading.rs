@@ -94,8 +94,8 @@ async fn a_new_head_finishes_what_the_tail_has_committed() {
     assert_eq!(settled.commit_version, ChunkVersion(2));
 }
 
-/// The head's own write may still be under way when all others have committed. If the whole chain lost power now and
-/// the head returned first, no replica would have the version.
+/// The head's own write may still be under way when all others have committed. If the whole chain
+/// lost power now and the head returned first, no replica would have the version.
 #[tokio::test]
 async fn what_the_head_does_not_have_is_shown_by_nobody() {
     let cluster = Cluster::start(3).await;
@@ -139,8 +139,8 @@ async fn versions_are_confirmed_without_readers() {
     }
 }
 
-/// Simulated seed 5732: a timer that fired a microsecond before the deadline of a drifting clock kept the head in a
-/// loop.
+/// Simulated seed 5732: a timer that fired a microsecond before the deadline of a drifting clock
+/// kept the head in a loop.
 #[tokio::test]
 async fn the_head_waits_for_no_turn_that_it_has_no_time_for() {
     let cluster = Cluster::start(1).await;

@@ -113,7 +113,8 @@ async fn a_resync_under_writes_ends_with_equal_replicas() {
         cluster.write(1, chunk(index), 0, &[2; 1000]).await.unwrap();
     }
     cluster.set_chain(&[(1, Serving), (2, Serving), (3, Syncing)]);
-    // Clients change old chunks, create new ones and remove some, before and behind the position of the resync.
+    // Clients change old chunks, create new ones and remove some, before and behind the position of
+    // the resync.
     let writers = (0..8_u32).map(|writer| {
         let cluster = &cluster;
         async move {
@@ -162,8 +163,8 @@ async fn a_resync_goes_on_when_the_predecessor_dies() {
     assert_eq!(cluster.contents(3).len(), 30);
 }
 
-/// More than two pages of chunks, of which target 3 has none. Its resync has just started, with a limit that makes it
-/// take seconds.
+/// More than two pages of chunks, of which target 3 has none. Its resync has just started, with a
+/// limit that makes it take seconds.
 const MANY: u32 = 2200;
 
 async fn in_the_middle() -> Cluster {
@@ -195,8 +196,8 @@ async fn a_resync_goes_on_at_its_cursor_after_the_chain_changed() {
     cluster.write(2, chunk(5), 0, b"again").await.unwrap();
     cluster.wait_local(3, LocalState::UpToDate).await;
     let report = cluster.resync(2).unwrap();
-    // One walk from the first chunk to the last: what was sent before the change counts, and what was on its way then
-    // does not.
+    // One walk from the first chunk to the last: what was sent before the change counts, and what
+    // was on its way then does not.
     assert_eq!(report.done_chunks, u64::from(MANY));
     assert!(report.sent_chunks > u64::from(MANY) - 100, "{report:?}");
     assert_eq!(report.left_chunks, 0);

@@ -1,4 +1,5 @@
-//! Scrub finds damaged bytes that no client reads, and they are replaced by those of another replica.
+//! Scrub finds damaged bytes that no client reads, and they are replaced by those of another
+//! replica.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ fn scrubber(cluster: &Cluster, id: u64) -> Scrubber {
     Scrubber::new(node, &disk, 14 * DAY)
 }
 
-/// Takes steps without their pauses, until this many rounds have ended and no chunk waits for its repair.
+/// Takes steps without their pauses, until this many rounds have ended and no chunk waits for its
+/// repair.
 async fn rounds(cluster: &Cluster, scrubber: &mut Scrubber, count: u64) {
     let deadline = cluster.env.now() + Duration::from_secs(20);
     loop {

@@ -32,7 +32,8 @@ pub(super) async fn seal(
         .map(|last| last.length))
 }
 
-/// Makes a target the only one that serves, and checks that it refuses updates and the reads of a top layer.
+/// Makes a target the only one that serves, and checks that it refuses updates and the reads of a
+/// top layer.
 async fn expect_sealed(cluster: &Cluster, id: u64) {
     let others = (1..=3)
         .filter(|other| *other != id)

@@ -1,6 +1,6 @@
-//! Replicas fail and return at random while clients write and read. At any time, a read returns at least what was
-//! acknowledged before it started, and at most what was requested so far. At the end the replicas are equal, and
-//! every acknowledged write is there, once.
+//! Replicas fail and return at random while clients write and read. At any time, a read returns at
+//! least what was acknowledged before it started, and at most what was requested so far. At the end
+//! the replicas are equal, and every acknowledged write is there, once.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -22,8 +22,8 @@ const WRITERS: usize = 6;
 const CHUNKS: u32 = 2;
 const SLOT: usize = 8;
 
-/// The state of one writer. It writes 1, 2, 3 and so on into a slot of its own, in a chunk that it shares with
-/// others.
+/// The state of one writer. It writes 1, 2, 3 and so on into a slot of its own, in a chunk that it
+/// shares with others.
 #[derive(Default)]
 struct Writer {
     asked: AtomicU64,
@@ -46,7 +46,8 @@ impl Storm {
         self.over.load(Ordering::SeqCst)
     }
 
-    /// Writes until the storm is over. Repeats each write with the same tag until there is an answer.
+    /// Writes until the storm is over. Repeats each write with the same tag until there is an
+    /// answer.
     async fn write(&self, index: usize) {
         let writer = &self.writers[index];
         while !self.is_over() {
@@ -225,7 +226,8 @@ impl Storm {
         self.publish(serving, others);
     }
 
-    /// An operator rotates the chain: one replica steps down, the others continue, and it returns as the last one.
+    /// An operator rotates the chain: one replica steps down, the others continue, and it returns
+    /// as the last one.
     async fn rotate(&self) {
         let cluster = &self.cluster;
         let mut serving = cluster.serving();

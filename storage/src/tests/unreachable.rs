@@ -1,5 +1,5 @@
-//! A target that its predecessor cannot reach is reported, so that writes continue without it. It returns as soon as
-//! it answers.
+//! A target that its predecessor cannot reach is reported, so that writes continue without it. It
+//! returns as soon as it answers.
 
 use types::{id::TargetId, rpc::mgmtd::StepDown, target::LocalState};
 
@@ -43,8 +43,8 @@ async fn a_syncing_target_out_of_reach_is_reported_and_writes_go_on_without_it()
     assert_eq!(cluster.contents(3), cluster.contents(1));
 }
 
-/// Of three serving targets, `by` cannot reach its successor `lost` any more because of `break_link`, while a client
-/// writes. Then does what the manager would do.
+/// Of three serving targets, `by` cannot reach its successor `lost` any more because of
+/// `break_link`, while a client writes. Then does what the manager would do.
 async fn lose_serving(cluster: &Cluster, by: u64, lost: u64, break_link: fn(&Cluster, u64, u64)) {
     cluster.write(1, chunk(0), 0, b"before").await.unwrap();
     break_link(cluster, by, lost);

@@ -1,5 +1,5 @@
-//! A chunk that its predecessor cannot read does not keep a syncing target from getting the others. It is not
-//! forgotten either.
+//! A chunk that its predecessor cannot read does not keep a syncing target from getting the others.
+//! It is not forgotten either.
 
 use std::time::Duration;
 

@@ -213,7 +213,8 @@ async fn the_files_of_a_chain_are_listed_in_pages() {
         inode: InodeId(inode),
         index,
     };
-    // One file has more chunks than fit into a page, and another one has only the last version of a removed chunk.
+    // One file has more chunks than fit into a page, and another one has only the last version of a
+    // removed chunk.
     for index in 0..1500 {
         cluster.write(1, id(3, index), 0, b"x").await.unwrap();
     }

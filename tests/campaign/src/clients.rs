@@ -1,5 +1,5 @@
-//! The clients that use chunks. Each runs on a host of its own, performs one operation after the other, and records
-//! them, as in the simulation.
+//! The clients that use chunks. Each runs on a host of its own, performs one operation after the
+//! other, and records them, as in the simulation.
 
 use std::{thread::JoinHandle, time::Duration};
 
@@ -31,11 +31,12 @@ use crate::{
 const PAUSE_MAX: Duration = Duration::from_millis(30);
 /// The pause after a full disk has refused an operation. Space becomes free only with time.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
-/// Far from the inode ids that metadata servers use, because the chunks of the campaign belong to files that do not
-/// exist.
+/// Far from the inode ids that metadata servers use, because the chunks of the campaign belong to
+/// files that do not exist.
 const FIRST_INODE: u64 = 1 << 40;
 
-/// What the clients do for a while. Each round has its own chunks, so that each history is short enough to be checked.
+/// What the clients do for a while. Each round has its own chunks, so that each history is short
+/// enough to be checked.
 #[derive(Clone)]
 pub(crate) struct Round {
     pub(crate) notes: Notes,
@@ -107,7 +108,8 @@ impl Clients {
         Ok(Working { stop, rests })
     }
 
-    /// Reads every chunk of a round, writes to it, and reads it again. Returns the content of the chunks after that.
+    /// Reads every chunk of a round, writes to it, and reads it again. Returns the content of the
+    /// chunks after that.
     ///
     /// # Errors
     /// If one of these operations fails.

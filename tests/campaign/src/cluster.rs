@@ -45,8 +45,8 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long the managers may take to answer.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
-/// If a node has free space again, but does not return within this time, it has taken its disk out of service and must
-/// be restarted.
+/// If a node has free space again, but does not return within this time, it has taken its disk out
+/// of service and must be restarted.
 const PATIENCE: Duration = Duration::from_secs(6);
 
 /// The network, disks and processes of the cluster under test.
@@ -207,10 +207,12 @@ impl Cluster {
         }
     }
 
-    /// Waits until every service is ready and every target of every chain serves. Returns how long this took.
+    /// Waits until every service is ready and every target of every chain serves. Returns how long
+    /// this took.
     ///
     /// # Errors
-    /// What does not work after the time limit. If a process ended by itself, this is returned at once.
+    /// What does not work after the time limit. If a process ended by itself, this is returned at
+    /// once.
     pub(crate) async fn wait_until_recovered(&mut self) -> Result<Duration, String> {
         let begun = self.env.now();
         loop {
@@ -241,8 +243,9 @@ impl Cluster {
         }
     }
 
-    /// What does not work yet. The managers are asked after the services: if a node was away and is ready again, the
-    /// managers have noticed its failure. The map that is known here may not show this yet.
+    /// What does not work yet. The managers are asked after the services: if a node was away and is
+    /// ready again, the managers have noticed its failure. The map that is known here may not show
+    /// this yet.
     async fn missing(&self, deadline: Instant) -> Result<Vec<(Host, String)>, String> {
         let mut missing = Vec::new();
         for service in self
@@ -272,8 +275,8 @@ impl Cluster {
         Ok(missing)
     }
 
-    /// Stops every process before those that it uses. Otherwise an update could reach only a part of its chain and stay
-    /// pending.
+    /// Stops every process before those that it uses. Otherwise an update could reach only a part
+    /// of its chain and stay pending.
     ///
     /// # Errors
     /// If a process does not stop in an orderly way.
@@ -290,7 +293,8 @@ impl Cluster {
     /// # Errors
     /// If the mount does not stop or start.
     pub(crate) async fn remount(&mut self) -> Result<(), String> {
-        // The command waits for the process of the mount, which it can reach only in the same network namespace.
+        // The command waits for the process of the mount, which it can reach only in the same
+        // network namespace.
         let point = self.mount.clone();
         let unmount = move || Ok(run::penstock(["umount".as_ref(), point.as_os_str()]));
         let ended = network::inside(&self.env, Host::Mount, unmount)?;

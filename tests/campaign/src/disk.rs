@@ -67,8 +67,9 @@ impl Disk {
             .map_err(failed)?;
         let before = self.available()?;
         let (mut length, mut piece) = (0, before);
-        // Other processes write at the same time, and the file system itself needs blocks. So the pieces become smaller
-        // until none fits. A piece that does not fit keeps the blocks that it has got.
+        // Other processes write at the same time, and the file system itself needs blocks. So the
+        // pieces become smaller until none fits. A piece that does not fit keeps the blocks that it
+        // has got.
         while piece >= PIECE_MIN {
             match fallocate(&ballast, FallocateFlags::empty(), length, piece) {
                 Ok(()) => length += piece,

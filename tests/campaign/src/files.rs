@@ -1,9 +1,9 @@
-//! A process that uses the mount: it creates, syncs, renames, reads and removes files. At the end, a mount with empty
-//! caches must show exactly the acknowledged state.
+//! A process that uses the mount: it creates, syncs, renames, reads and removes files. At the end,
+//! a mount with empty caches must show exactly the acknowledged state.
 //!
-//! This runs in a process of its own. When a process starts a program, the copies of all its open files are closed, and
-//! closing a file on the mount waits for the servers. So the campaign itself would wait for the servers that it is
-//! about to start.
+//! This runs in a process of its own. When a process starts a program, the copies of all its open
+//! files are closed, and closing a file on the mount waits for the servers. So the campaign itself
+//! would wait for the servers that it is about to start.
 
 use std::{
     collections::BTreeMap,
@@ -69,8 +69,8 @@ impl FileUser {
         })
     }
 
-    /// Lets the process complete its present step. Returns the files that must exist, and all wrong data that it has
-    /// seen.
+    /// Lets the process complete its present step. Returns the files that must exist, and all wrong
+    /// data that it has seen.
     ///
     /// # Errors
     /// If the process did not end in an orderly way.

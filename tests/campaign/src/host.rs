@@ -16,7 +16,8 @@ pub(crate) enum Host {
 
 /// Members of the manager group.
 pub(crate) const MANAGERS: u8 = 3;
-/// Storage nodes. There is one more than a chain has replicas, so that the nodes serve different chains.
+/// Storage nodes. There is one more than a chain has replicas, so that the nodes serve different
+/// chains.
 pub(crate) const STORAGE: u8 = 4;
 /// Clients.
 pub(crate) const CLIENTS: u8 = 6;
@@ -42,7 +43,8 @@ impl Host {
         Self::servers().chain(users)
     }
 
-    /// The node id of its service, with the same offsets as in `penstock dev`. It is unique over all roles.
+    /// The node id of its service, with the same offsets as in `penstock dev`. It is unique over
+    /// all roles.
     pub(crate) fn node(self) -> u32 {
         match self {
             Self::Storage(number) | Self::Client(number) => u32::from(number),

@@ -1,7 +1,7 @@
 //! Runs the campaign in its own namespaces for processes, mounts and network.
 //!
-//! When the first process in them ends for any reason, the kernel ends all others and removes mounts, loop devices and
-//! network. So nothing can be left behind.
+//! When the first process in them ends for any reason, the kernel ends all others and removes
+//! mounts, loop devices and network. So nothing can be left behind.
 
 use std::{env, os::unix::process::CommandExt as _, path::Path, process::Command};
 

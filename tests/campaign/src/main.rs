@@ -1,10 +1,11 @@
-//! A fault campaign with real processes. Processes are killed or suspended, the network is cut, and disks become full,
-//! while clients work. No data may be lost or wrong, and no client may wait for longer than 5 s.
+//! A fault campaign with real processes. Processes are killed or suspended, the network is cut, and
+//! disks become full, while clients work. No data may be lost or wrong, and no client may wait for
+//! longer than 5 s.
 //!
-//! To read the code, start with the environment: `isolation`, `host`, `network`, `disk`, `service`, `cluster`. The
-//! faults are in `scene` and `trouble`, and the clients in `clients` and `files`. `ground`, `stalls`, `replicas` and
-//! `damage` check the results, and `run` controls everything. Histories and the checks of histories come from the
-//! simulation (`tests/sim`).
+//! To read the code, start with the environment: `isolation`, `host`, `network`, `disk`, `service`,
+//! `cluster`. The faults are in `scene` and `trouble`, and the clients in `clients` and `files`.
+//! `ground`, `stalls`, `replicas` and `damage` check the results, and `run` controls everything.
+//! Histories and the checks of histories come from the simulation (`tests/sim`).
 #![allow(
     clippy::print_stdout,
     reason = "a program for people: what it found is its output"

@@ -1,8 +1,10 @@
-//! A network of namespaces: a bridge in the namespace of this process, and a veth pair to the namespace of each host.
+//! A network of namespaces: a bridge in the namespace of this process, and a veth pair to the
+//! namespace of each host.
 //!
-//! This does not affect the network of the machine, because this process has its own namespace (`isolation`). The
-//! hardware addresses of all hosts are configured statically. To cut one direction between two hosts, a wrong address
-//! is written into the table of the sender. Then its packets are lost without an error.
+//! This does not affect the network of the machine, because this process has its own namespace
+//! (`isolation`). The hardware addresses of all hosts are configured statically. To cut one
+//! direction between two hosts, a wrong address is written into the table of the sender. Then its
+//! packets are lost without an error.
 
 use std::{
     fs::File,
@@ -33,7 +35,8 @@ impl Network {
     /// # Errors
     /// What the system refuses.
     pub(crate) fn make() -> Result<Self, String> {
-        // The names of namespaces are files in /run. Only this process and its children may see them.
+        // The names of namespaces are files in /run. Only this process and its children may see
+        // them.
         run(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]))?;
         let mut here = format!(
             "link set lo up\nlink add {BRIDGE} type bridge\nlink set {BRIDGE} up\naddr add {WATCHER} dev {BRIDGE}\n"
@@ -79,8 +82,8 @@ impl Network {
             .map(|to| format!("route replace unreachable {}\n", to.ip()));
         batch(Some(from), &lines.collect::<String>())?;
         for to in to {
-            // Existing connections would not notice this. Where the kernel cannot close them, they only stop receiving
-            // data.
+            // Existing connections would not notice this. Where the kernel cannot close them, they
+            // only stop receiving data.
             run(Command::new("ss").args(["--net", &from.to_string(), "--kill", "dst", &to.ip()]))?;
         }
         Ok(())
@@ -105,8 +108,8 @@ impl Network {
     }
 }
 
-/// Moves the calling thread to a host. Its new sockets, and those of the processes and threads that it starts, use the
-/// network of this host.
+/// Moves the calling thread to a host. Its new sockets, and those of the processes and threads that
+/// it starts, use the network of this host.
 ///
 /// # Errors
 /// If the host does not exist.

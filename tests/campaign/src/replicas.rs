@@ -1,5 +1,5 @@
-//! Checks the disks after all processes have ended. Each disk must be sound, and all replicas of a chunk must be equal
-//! (W10, S2).
+//! Checks the disks after all processes have ended. Each disk must be sound, and all replicas of a
+//! chunk must be equal (W10, S2).
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -30,7 +30,8 @@ pub(crate) async fn check(
     for (host, disk) in &cluster.disks {
         let dir = disk.data().join("disk-0");
         wrong.extend(check_alone(*host, &dir)?);
-        // The offline check changes nothing. Opening the disk may change it, so it is done after the check.
+        // The offline check changes nothing. Opening the disk may change it, so it is done after
+        // the check.
         let opened = open(&cluster.env, &dir).await;
         let engine =
             opened.map_err(|error| format!("the disk of {host} does not open: {error}"))?;
@@ -112,7 +113,8 @@ fn chunks_of(
     };
     let listed = engine.list(target, first, LIST_MAX);
     let listed = listed.map_err(|error| error.to_string())?;
-    // The record of a removed chunk only keeps the version number. After a resync, a replica need not have this record.
+    // The record of a removed chunk only keeps the version number. After a resync, a replica need
+    // not have this record.
     let there = listed
         .iter()
         .filter(|meta| meta.exists || meta.pending.is_some());

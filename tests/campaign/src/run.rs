@@ -24,8 +24,8 @@ use crate::{
     trouble::Trouble,
 };
 
-/// The approximate time for which clients work on the same chunks. This gives a history of some hundred operations for
-/// each chunk.
+/// The approximate time for which clients work on the same chunks. This gives a history of some
+/// hundred operations for each chunk.
 const ROUND: Duration = Duration::from_secs(40);
 /// The number of chunks in a round.
 const CHUNKS: u32 = 24;
@@ -96,7 +96,8 @@ pub(crate) async fn run(env: &Env, options: &Options, seed: u64) -> Result<Repor
 }
 
 impl Campaign {
-    /// Plays scenes for a while, while the clients use the chunks of this round. Then checks the chunks.
+    /// Plays scenes for a while, while the clients use the chunks of this round. Then checks the
+    /// chunks.
     async fn round(&mut self, end: Duration) -> Result<(), String> {
         let number = u32::try_from(self.proven.len()).unwrap_or(u32::MAX);
         let round = Round {

@@ -1,8 +1,10 @@
-//! Determines the faults and their times. The seed determines the scenes, and after each scene everything is repaired.
+//! Determines the faults and their times. The seed determines the scenes, and after each scene
+//! everything is repaired.
 //!
-//! Every kind of fault occurs once before any kind occurs again, like the cards of a shuffled deck. In some scenes, a
-//! second fault begins during the first one. The faults never exceed what the protocol tolerates: a majority of
-//! managers keeps running, except when all processes are killed at once, which loses no acknowledged data.
+//! Every kind of fault occurs once before any kind occurs again, like the cards of a shuffled deck.
+//! In some scenes, a second fault begins during the first one. The faults never exceed what the
+//! protocol tolerates: a majority of managers keeps running, except when all processes are killed
+//! at once, which loses no acknowledged data.
 
 use std::{fmt, time::Duration};
 
@@ -28,8 +30,8 @@ pub(crate) enum Kind {
     /// Like `Split`, but there is no route, so the kernels of the two hosts report an error at
     /// once.
     Refuse(Host, Host),
-    /// A storage node and a client can reach each other, but no manager. The node cannot reach other storage nodes
-    /// either.
+    /// A storage node and a client can reach each other, but no manager. The node cannot reach
+    /// other storage nodes either.
     LeaveBehind(Host, Host),
     /// The disk is full.
     Fill(Host),

@@ -1,4 +1,5 @@
-//! One process of the cluster on its host. It can be started, killed, suspended, continued and stopped.
+//! One process of the cluster on its host. It can be started, killed, suspended, continued and
+//! stopped.
 
 use std::{
     fs::{self, OpenOptions},

@@ -1,8 +1,9 @@
 //! Finds the times in which clients had to wait although the cluster could have served them.
 //!
-//! `Ground` records at each moment which faults were active, and which clients the cluster had to serve nevertheless.
-//! Clients report each success. A stall is the time between two successes of one client, as far as the cluster had to
-//! serve it. Each new fault starts a new stall, so two faults in a row cause two stalls, not a long one.
+//! `Ground` records at each moment which faults were active, and which clients the cluster had to
+//! serve nevertheless. Clients report each success. A stall is the time between two successes of
+//! one client, as far as the cluster had to serve it. Each new fault starts a new stall, so two
+//! faults in a row cause two stalls, not a long one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

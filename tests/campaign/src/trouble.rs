@@ -26,7 +26,8 @@ pub(crate) struct Trouble {
 }
 
 impl Trouble {
-    /// Plays a scene until its end. Then all killed processes are running again, and the network is repaired.
+    /// Plays a scene until its end. Then all killed processes are running again, and the network is
+    /// repaired.
     ///
     /// # Errors
     /// If a fault cannot be injected or ended. This is an error of this program or of the system.
@@ -95,8 +96,8 @@ impl Trouble {
             "{text}, for {:.1} s",
             fault.lasts.as_secs_f64()
         ));
-        // This is reported before the fault begins, so that the cluster is never expected to use a host that is already
-        // gone.
+        // This is reported before the fault begins, so that the cluster is never expected to use a
+        // host that is already gone.
         ground.broke(self.count, &text, not_counted_on(fault.kind, host));
         break_it(cluster, ground, fault.kind, host)?;
         Ok(Broken {
@@ -108,7 +109,8 @@ impl Trouble {
     }
 }
 
-/// The hosts on which the cluster cannot rely during this fault. A full disk still serves reads, but refuses writes.
+/// The hosts on which the cluster cannot rely during this fault. A full disk still serves reads,
+/// but refuses writes.
 fn not_counted_on(kind: Kind, host: Host) -> Vec<Host> {
     match kind {
         Kind::Kill(_) | Kind::Hang(_) | Kind::Unplug(_) | Kind::Mute(_) | Kind::Deafen(_) => {

@@ -6,8 +6,8 @@ use tests::{binary, run};
 
 /// In this time, almost every kind of fault occurs once.
 const SECONDS: &str = "80";
-/// The seed is fixed, so that a problem can be found again. With this seed, two storage nodes soon have no route to
-/// each other.
+/// The seed is fixed, so that a problem can be found again. With this seed, two storage nodes soon
+/// have no route to each other.
 const SEED: &str = "44";
 /// The exit code if the system lacks something.
 const CANNOT: i32 = 3;

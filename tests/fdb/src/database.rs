@@ -1,4 +1,5 @@
-//! `FDBDatabase`: the store in this process, or a connection to the server that a cluster file names.
+//! `FDBDatabase`: the store in this process, or a connection to the server that a cluster file
+//! names.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +21,8 @@ use crate::{
     network, store,
 };
 
-/// With the store in this process, one in this many requests runs on the network thread. If all did, tests would mostly wait for threads.
+/// With the store in this process, one in this many requests runs on the network thread. If all
+/// did, tests would mostly wait for threads.
 const ON_THREAD_ONE_IN: u32 = 16;
 /// The pause between two attempts to reach the server.
 const CONNECT_EVERY: Duration = Duration::from_millis(50);
@@ -52,7 +54,8 @@ impl Database {
     }
 }
 
-/// The requests of one connection that have no reply yet, each with its error if the connection breaks. `None` after that.
+/// The requests of one connection that have no reply yet, each with its error if the connection
+/// breaks. `None` after that.
 type Waiting = Arc<Mutex<Option<BTreeMap<u64, (Done, Code)>>>>;
 
 /// Sends requests until the database is destroyed.

@@ -1,5 +1,5 @@
-//! `FDBFuture`: a result that will be available later. The pointer comes from an `Arc`. The network thread has another
-//! pointer until the future is ready.
+//! `FDBFuture`: a result that will be available later. The pointer comes from an `Arc`. The network
+//! thread has another pointer until the future is ready.
 
 use std::{
     ffi::{c_int, c_void},
@@ -18,8 +18,8 @@ pub(crate) enum Outcome {
     Items { items: Items, more: bool },
 }
 
-/// Keys with their values, and the same items in the form that the interface requires. As in the real library, this form
-/// is not aligned: it begins at the second byte.
+/// Keys with their values, and the same items in the form that the interface requires. As in the
+/// real library, this form is not aligned: it begins at the second byte.
 pub(crate) struct Items {
     _owned: Vec<(Vec<u8>, Vec<u8>)>,
     views: Vec<u8>,

@@ -1,17 +1,21 @@
-//! A substitute for FoundationDB, for tests: a client library, and a `server` that several processes can share. The library implements the
-//! part of the C interface (apple.github.io/foundationdb/api-c.html) that `kv_fdb` uses. Without a cluster file, the store is in the memory
-//! of the process. No package of the real FoundationDB is available to our tests.
+//! A substitute for FoundationDB, for tests: a client library, and a `server` that several
+//! processes can share. The library implements the part of the C interface
+//! (apple.github.io/foundationdb/api-c.html) that `kv_fdb` uses. Without a cluster file, the store
+//! is in the memory of the process. No package of the real FoundationDB is available to our tests.
 //!
 //! It also reproduces some surprising behaviour of the real library (7.3.79):
 //! - Versions advance with time, and not by one with each commit.
-//! - Clearing a key that is too long to exist is ignored, and a commit without any write has the version -1.
-//! - Pages end after 80,000 bytes and at borders of shards, and say that there is more when their limit is met exactly.
+//! - Clearing a key that is too long to exist is ignored, and a commit without any write has the
+//!   version -1.
+//! - Pages end after 80,000 bytes and at borders of shards, and say that there is more when their
+//!   limit is met exactly.
 //! - Requests wait without a limit while the server is away.
-//! - The process crashes if it exits while the network thread is running, and if the thread is stopped during the exit.
+//! - The process crashes if it exits while the network thread is running, and if the thread is
+//!   stopped during the exit.
 //!
-//! With a store in the process, most futures are ready at once. `PENSTOCK_FDB_FAULTS=N` makes one in N
-//! commits fail, either with a conflict or with an unknown result. In the second case, the commit may or may not have
-//! taken place.
+//! With a store in the process, most futures are ready at once. `PENSTOCK_FDB_FAULTS=N` makes one
+//! in N commits fail, either with a conflict or with an unknown result. In the second case, the
+//! commit may or may not have taken place.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,

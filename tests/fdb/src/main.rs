@@ -1,5 +1,5 @@
-//! `penstock-fdb-substitute DIRECTORY` is the server of the substitute for FoundationDB. It puts into the directory the cluster file
-//! `fdb.cluster`, and `libfdb_c.so` for `LD_LIBRARY_PATH`.
+//! `penstock-fdb-substitute DIRECTORY` is the server of the substitute for FoundationDB. It puts
+//! into the directory the cluster file `fdb.cluster`, and `libfdb_c.so` for `LD_LIBRARY_PATH`.
 
 use std::{env, error::Error, fs, path::PathBuf};
 

@@ -1,4 +1,5 @@
-//! What the library asks of a store, and the encoding of that for the socket of the server: lists of byte strings.
+//! What the library asks of a store, and the encoding of that for the socket of the server: lists
+//! of byte strings.
 
 use std::{
     io::{self, Read},

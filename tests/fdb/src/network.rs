@@ -1,8 +1,9 @@
 //! The network thread. It runs all operations on the store, one after the other.
 //!
-//! The thread must be stopped before the process exits. At an exit, the real library destroys first the thread-local
-//! objects of the main thread and then its static objects. The thread, and the call that stops it, still use these
-//! objects and often crash. With this substitute, they always crash.
+//! The thread must be stopped before the process exits. At an exit, the real library destroys first
+//! the thread-local objects of the main thread and then its static objects. The thread, and the
+//! call that stops it, still use these objects and often crash. With this substitute, they always
+//! crash.
 
 use std::{
     ffi::c_int,
@@ -57,9 +58,9 @@ unsafe extern "C" {
     fn gettid() -> c_int;
 }
 
-/// From now on, the process crashes if it exits while the thread is running. This is called when a database is created,
-/// because some static objects of the real library are created only then. They are destroyed before exit handlers run
-/// that were registered earlier.
+/// From now on, the process crashes if it exits while the thread is running. This is called when a
+/// database is created, because some static objects of the real library are created only then. They
+/// are destroyed before exit handlers run that were registered earlier.
 pub(crate) fn watch_exit() {
     thread_local!(static LOCAL: ThreadLocal = const { ThreadLocal });
     LOCAL.with(|_| ());

@@ -1,6 +1,7 @@
 //! The server of the substitute. It keeps the store in its memory.
 //!
-//! It reads the file `settings` in its directory again and again. Each line has a name and a number:
+//! It reads the file `settings` in its directory again and again. Each line has a name and a
+//! number:
 //!
 //! | name | meaning |
 //! | --- | --- |

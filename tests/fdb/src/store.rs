@@ -1,6 +1,6 @@
-//! The store: all versions of all keys, and the ranges that were written at each version. It is strictly serializable
-//! by the rules of FoundationDB's developer guide: a commit fails if something that it read was written after the
-//! version that it read.
+//! The store: all versions of all keys, and the ranges that were written at each version. It is
+//! strictly serializable by the rules of FoundationDB's developer guide: a commit fails if
+//! something that it read was written after the version that it read.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,12 +22,14 @@ const VALUE_BYTES_MAX: usize = 100_000;
 
 /// A page ends with the item that reaches this size, whatever the caller asks for.
 const PAGE_BYTES_MAX: usize = 80_000;
-/// A shard ends behind one in this many keys. Real ones are far larger, so that their borders are rarely met.
+/// A shard ends behind one in this many keys. Real ones are far larger, so that their borders are
+/// rarely met.
 const SHARD_KEYS: u64 = 8;
 
 pub(crate) type Key = Vec<u8>;
 
-/// The values of a key with the versions that wrote them, oldest first; `None` if the key was removed.
+/// The values of a key with the versions that wrote them, oldest first; `None` if the key was
+/// removed.
 type Values = Vec<(u64, Option<Vec<u8>>)>;
 
 /// One change of a transaction.
@@ -51,8 +53,8 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
-    /// `sent` is the key as the interface receives it. For a key with a versionstamp, this includes the position at its
-    /// end.
+    /// `sent` is the key as the interface receives it. For a key with a versionstamp, this includes
+    /// the position at its end.
     pub(crate) fn write(&mut self, sent: &[u8], value: &[u8], mutation: Mutation) {
         if sent.len() > KEY_BYTES_MAX {
             self.failure.get_or_insert(KEY_TOO_LARGE);
@@ -82,8 +84,8 @@ impl Commit {
     }
 }
 
-/// The same range, limited to keys that can exist. A range with only longer keys becomes empty and is ignored without
-/// an error.
+/// The same range, limited to keys that can exist. A range with only longer keys becomes empty and
+/// is ignored without an error.
 fn possible(mut range: Range<Key>) -> Range<Key> {
     range.start.truncate(KEY_BYTES_MAX + 1);
     range.end.truncate(KEY_BYTES_MAX + 1);
@@ -172,8 +174,8 @@ impl Store {
         }
     }
 
-    /// Returns the version of the commit, or `None` if it writes nothing. Such a commit is not even checked for
-    /// conflicts.
+    /// Returns the version of the commit, or `None` if it writes nothing. Such a commit is not even
+    /// checked for conflicts.
     pub(crate) fn commit(&mut self, commit: Commit) -> Result<Option<u64>, Code> {
         if let Some(code) = commit.failure {
             return Err(code);

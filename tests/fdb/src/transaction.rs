@@ -152,7 +152,8 @@ unsafe extern "C" fn fdb_transaction_get(
     transaction.ask(Request::Get { version, key })
 }
 
-/// Supports only ranges between two keys, as `fdb_c.h` creates them with FDB_KEYSEL_FIRST_GREATER_OR_EQUAL.
+/// Supports only ranges between two keys, as `fdb_c.h` creates them with
+/// FDB_KEYSEL_FIRST_GREATER_OR_EQUAL.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn fdb_transaction_get_range(
     transaction: *const Transaction,

@@ -1,5 +1,5 @@
-//! Connections whose bytes the fuzzer chooses. The frames are built from `docs/internals/format/wire.md`, not with the encoders
-//! of `net`.
+//! Connections whose bytes the fuzzer chooses. The frames are built from
+//! `docs/internals/format/wire.md`, not with the encoders of `net`.
 
 use std::{cell::OnceCell, sync::Arc, time::Duration};
 
@@ -20,7 +20,8 @@ use types::{
 
 use crate::Input;
 
-/// How long anything may take. Nearly everything ends at once, because the other side closes the connection.
+/// How long anything may take. Nearly everything ends at once, because the other side closes the
+/// connection.
 const LIMIT: Duration = Duration::from_millis(200);
 const ROOM: usize = 4096;
 
@@ -158,8 +159,8 @@ impl World {
     }
 }
 
-/// Runs one input. The lowest bit of `mode` selects the receiver of the frames, and the next one whether a Hello is
-/// sent first.
+/// Runs one input. The lowest bit of `mode` selects the receiver of the frames, and the next one
+/// whether a Hello is sent first.
 pub fn run(mode: u8, input: &mut Input<'_>) {
     let mut bytes = Vec::new();
     if mode & 2 == 0 {
@@ -178,8 +179,8 @@ pub fn run(mode: u8, input: &mut Input<'_>) {
     });
 }
 
-/// Frames that the input describes: raw bytes, or a kind with fields and correct checksums. Some are sent twice, and
-/// some are truncated.
+/// Frames that the input describes: raw bytes, or a kind with fields and correct checksums. Some
+/// are sent twice, and some are truncated.
 fn script(input: &mut Input<'_>, bytes: &mut Vec<u8>) {
     while let Some(step) = input.byte() {
         let frame = if step & 7 == 7 {

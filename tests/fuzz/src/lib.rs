@@ -1,8 +1,8 @@
-//! Shared code of the fuzz targets: a disk in memory whose bytes the fuzzer chooses, and checks that every disk must
-//! pass. `messages` and `frames` do the same for messages and connections.
+//! Shared code of the fuzz targets: a disk in memory whose bytes the fuzzer chooses, and checks
+//! that every disk must pass. `messages` and `frames` do the same for messages and connections.
 //!
-//! The disk is built from `docs/internals/format/disk.md`, not with the engine's own encoders. So a difference between the
-//! document and the engine is found as well.
+//! The disk is built from `docs/internals/format/disk.md`, not with the engine's own encoders. So a
+//! difference between the document and the engine is found as well.
 
 #![cfg(feature = "instrumented")]
 
@@ -29,7 +29,8 @@ pub mod messages;
 
 const BLOCK: usize = 4096;
 const BATCH_HEADER: usize = 48;
-/// The number of the disk, its segment, and the next batch. They are small, so that the fuzzer finds them.
+/// The number of the disk, its segment, and the next batch. They are small, so that the fuzzer
+/// finds them.
 const DISK: u64 = 1;
 const SEGMENT: u64 = 1;
 const BATCH: u64 = 1;
@@ -83,8 +84,8 @@ impl Disk {
         written.expect("a store in memory");
     }
 
-    /// Adds a record of this kind. It belongs to one of a few targets, and to one of a few chunks or of a few channels
-    /// of client 1.
+    /// Adds a record of this kind. It belongs to one of a few targets, and to one of a few chunks
+    /// or of a few channels of client 1.
     pub async fn put_record_of(&self, kind: u8, which: u8, value: &[u8]) {
         let target = u64::from(which) % TARGETS + 1;
         let index = u64::from(which) / TARGETS % CHUNKS;
@@ -174,9 +175,9 @@ impl Disk {
             .ok()
     }
 
-    /// Checks what must be true for every disk. It is either opened or refused. An open disk is consistent, every read
-    /// returns a result, chunks can be changed unless their bytes are damaged, and the disk can be closed and opened
-    /// again.
+    /// Checks what must be true for every disk. It is either opened or refused. An open disk is
+    /// consistent, every read returns a result, chunks can be changed unless their bytes are
+    /// damaged, and the disk can be closed and opened again.
     pub async fn survive(&self) {
         let Some(engine) = self.open().await else {
             return;

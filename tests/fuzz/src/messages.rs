@@ -9,8 +9,9 @@ use types::{
     status::Status,
 };
 
-/// Decodes a body as `T`. The value must not encode to more bytes than the body has, so that a short body cannot use
-/// much memory. It must also stay the same after encoding and decoding it again.
+/// Decodes a body as `T`. The value must not encode to more bytes than the body has, so that a
+/// short body cannot use much memory. It must also stay the same after encoding and decoding it
+/// again.
 fn read_as<T: Serialize + DeserializeOwned>(body: &[u8]) {
     let Ok(value) = codec::decode_body::<T>(body) else {
         return;
@@ -21,8 +22,8 @@ fn read_as<T: Serialize + DeserializeOwned>(body: &[u8]) {
     assert_eq!(codec::encode_body(&again), encoded);
 }
 
-/// Encodings of the values that result from a body of equal bytes: zeros and empty lists, ones and lists of length one,
-/// and so on.
+/// Encodings of the values that result from a body of equal bytes: zeros and empty lists, ones and
+/// lists of length one, and so on.
 fn encodings_of<T: Serialize + DeserializeOwned>() -> Vec<Vec<u8>> {
     let fills = (0..4).map(|byte| vec![byte; 1 << 16]);
     let values = fills.filter_map(|fill| {

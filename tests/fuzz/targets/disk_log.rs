@@ -1,5 +1,5 @@
-//! Opens a disk with any bytes as its log. They are used as they are, or as the entries of a batch with correct
-//! checksums. The disk also has a target and a record with any bytes.
+//! Opens a disk with any bytes as its log. They are used as they are, or as the entries of a batch
+//! with correct checksums. The disk also has a target and a record with any bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

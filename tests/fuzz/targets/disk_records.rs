@@ -1,5 +1,5 @@
-//! Opens a disk with any bytes as its records: targets, chunks, checksums, channels, and the position from which the
-//! log must be applied.
+//! Opens a disk with any bytes as its records: targets, chunks, checksums, channels, and the
+//! position from which the log must be applied.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Sends frames of any kind and content to a server and to a client. Neither may panic. The server must keep serving
-//! others, and the client must get a result by its deadline.
+//! Sends frames of any kind and content to a server and to a client. Neither may panic. The server
+//! must keep serving others, and the client must get a result by its deadline.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Decodes any bytes as one of the messages. The decoded message must not use more memory than was sent, and must stay
-//! the same after encoding and decoding it again.
+//! Decodes any bytes as one of the messages. The decoded message must not use more memory than was
+//! sent, and must stay the same after encoding and decoding it again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,10 +1,11 @@
-//! Creates messages like those of a broken or hostile peer, or of a peer of another release. The tests of all servers
-//! and clients use them.
+//! Creates messages like those of a broken or hostile peer, or of a peer of another release. The
+//! tests of all servers and clients use them.
 //!
-//! There are three kinds of bodies, all drawn from a seed (`draw`): well-formed ones whose values make no sense,
-//! damaged ones, and random bytes. `send` puts any of them into a request with a correct frame, so that no checksum
-//! catches it. `assault` sends many of them to a server and checks that the server keeps the rules. `Relay` forwards
-//! requests to a server and changes its replies.
+//! There are three kinds of bodies, all drawn from a seed (`draw`): well-formed ones whose values
+//! make no sense, damaged ones, and random bytes. `send` puts any of them into a request with a
+//! correct frame, so that no checksum catches it. `assault` sends many of them to a server and
+//! checks that the server keeps the rules. `Relay` forwards requests to a server and changes its
+//! replies.
 
 use std::time::Duration;
 
@@ -105,12 +106,12 @@ pub struct Tally {
     pub refused: std::collections::BTreeMap<StatusCode, usize>,
 }
 
-/// Sends every case cut at each byte and with each bit flipped (a sample of these when it is long), and many bodies
-/// drawn from it. `bulk` makes the buffers that travel with a request.
+/// Sends every case cut at each byte and with each bit flipped (a sample of these when it is long),
+/// and many bodies drawn from it. `bulk` makes the buffers that travel with a request.
 ///
 /// # Panics
-/// When an answer breaks the rules. Each must be a success, or a refusal with a reason, which is not a panic of the
-/// handler. None may come later than its deadline.
+/// When an answer breaks the rules. Each must be a success, or a refusal with a reason, which is
+/// not a panic of the handler. None may come later than its deadline.
 pub async fn assault(
     victim: &Victim<'_>,
     cases: &[Case],

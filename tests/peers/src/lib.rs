@@ -1,5 +1,5 @@
-//! Peers for the tests of servers and clients: hostile ones, which send malformed messages (`hostile`), and storage
-//! nodes in memory, which fail on purpose (`nodes`).
+//! Peers for the tests of servers and clients: hostile ones, which send malformed messages
+//! (`hostile`), and storage nodes in memory, which fail on purpose (`nodes`).
 
 mod hostile;
 pub mod nodes;

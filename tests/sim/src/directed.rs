@@ -1,4 +1,5 @@
-//! Faults of metadata servers at moments that random faults rarely hit, with clusters that are healthy otherwise (protocol LE5, MS7 and MS9).
+//! Faults of metadata servers at moments that random faults rarely hit, with clusters that are
+//! healthy otherwise (protocol LE5, MS7 and MS9).
 
 pub mod coded;
 pub mod layers;
@@ -24,7 +25,8 @@ use crate::{
 
 /// So many mounts remove files, so that each server has some of them.
 const REMOVERS: u32 = 8;
-/// The files of one move, and the time between two removals. Together they last longer than the move.
+/// The files of one move, and the time between two removals. Together they last longer than the
+/// move.
 const FILES: u32 = 160;
 const REMOVE_EVERY: Duration = Duration::from_millis(40);
 /// From the new start of a server until shortly before its clients return.
@@ -37,8 +39,8 @@ const PARTITION: Duration = Duration::from_secs(90);
 const MOMENTS: u32 = 12;
 const HELD_UP: Duration = Duration::from_millis(300);
 
-/// How many open files a mount loses when its server dies, when it returns to that server, and when it is cut off from it.
-/// `mistake` is planted in the servers.
+/// How many open files a mount loses when its server dies, when it returns to that server, and when
+/// it is cut off from it. `mistake` is planted in the servers.
 ///
 /// # Errors
 /// What else has failed.
@@ -71,7 +73,8 @@ pub fn lost_open_files(seed: u64, mistake: Option<Mistake>) -> Result<[usize; 3]
     })
 }
 
-/// The longest time for which a mount waits in a directory that all use, while two of three servers cannot reach each other for `PARTITION`.
+/// The longest time for which a mount waits in a directory that all use, while two of three servers
+/// cannot reach each other for `PARTITION`.
 ///
 /// # Errors
 /// What has failed.
@@ -104,8 +107,9 @@ pub fn pause_in_a_partition() -> Result<Duration, String> {
     )
 }
 
-/// A mount opens its own file again, and the answers of the store are held up at each moment of that in turn. Meanwhile a mount of another
-/// server looks at the file. Returns how often that one has the old length after the writer has closed the file.
+/// A mount opens its own file again, and the answers of the store are held up at each moment of
+/// that in turn. Meanwhile a mount of another server looks at the file. Returns how often that one
+/// has the old length after the writer has closed the file.
 ///
 /// # Errors
 /// What else has failed.
@@ -169,7 +173,8 @@ fn name(number: u32) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// Makes files that contain their names, and opens them for reading. All servers get marks for them.
+/// Makes files that contain their names, and opens them for reading. All servers get marks for
+/// them.
 async fn open(
     reader: &Mount,
     others: &[Mount],

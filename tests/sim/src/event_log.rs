@@ -1,4 +1,5 @@
-//! The events of a run in order, with the simulated time. Two runs of the same seed produce exactly the same log.
+//! The events of a run in order, with the simulated time. Two runs of the same seed produce exactly
+//! the same log.
 
 use std::{fmt::Arguments, sync::Arc, time::Duration};
 

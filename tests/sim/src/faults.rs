@@ -1,4 +1,5 @@
-//! Injects faults. The seed determines which faults occur and when. Each fault ends by itself after a while.
+//! Injects faults. The seed determines which faults occur and when. Each fault ends by itself after
+//! a while.
 
 mod disks;
 mod lost_writes;
@@ -22,7 +23,8 @@ use crate::{
 /// The longest time for which a host is away or a link is cut.
 const AWAY_MAX: Duration = Duration::from_secs(9);
 
-/// Before a disk is replaced, this is how long to wait for the managers to confirm that no other replica is missing.
+/// Before a disk is replaced, this is how long to wait for the managers to confirm that no other
+/// replica is missing.
 const CERTAIN_LIMIT: Duration = Duration::from_secs(1);
 
 /// What will be repaired.
@@ -256,7 +258,8 @@ impl Faults {
     fn trouble_disk(&mut self, world: &World) {
         let trouble = Trouble::ALL[pick(world, Trouble::ALL.len())];
         if trouble == Trouble::Full && world.scenario.load.has_files() {
-            // Programs learn of data that did not fit only with fsync or close, which the history does not show.
+            // Programs learn of data that did not fit only with fsync or close, which the history
+            // does not show.
             return;
         }
         let index = pick(world, world.hosts.len());
@@ -271,10 +274,10 @@ impl Faults {
 
     /// Restarts a node at once with an empty disk.
     ///
-    /// This must not destroy the last replica of acknowledged data. So it is done only if every target of the node's
-    /// chains serves, and each chain has changed since its last such loss. The managers learn about recent events with
-    /// a delay. Therefore no other node may be away, disconnected or not ready: the managers may still believe that
-    /// only this node has all data.
+    /// This must not destroy the last replica of acknowledged data. So it is done only if every
+    /// target of the node's chains serves, and each chain has changed since its last such loss. The
+    /// managers learn about recent events with a delay. Therefore no other node may be away,
+    /// disconnected or not ready: the managers may still believe that only this node has all data.
     async fn replace_disk(&mut self, world: &mut World) -> Result<(), String> {
         if world.scenario.has_operator() && world.scenario.replicas < 3 {
             // Another target may just be stepping down.
@@ -345,9 +348,9 @@ impl Faults {
         self.due.push((self.away(world), Repair::Host(index)));
     }
 
-    /// One storage node and one client lose their connections to the managers, and the node also to the other nodes.
-    /// The two can still reach each other. Only the expired lease prevents the node from answering the client, which
-    /// has the same old map.
+    /// One storage node and one client lose their connections to the managers, and the node also to
+    /// the other nodes. The two can still reach each other. Only the expired lease prevents the
+    /// node from answering the client, which has the same old map.
     fn leave_behind(&mut self, world: &World) {
         let client = load::name(1 + pick(world, world.clients.len()) as u32);
         let hosts: Vec<&str> = world.hosts.iter().filter_map(Host::name).collect();

@@ -1,7 +1,8 @@
 //! The operations of all clients and their results, in the order in which they happened.
 //!
-//! A chunk is a row of cells, and each cell contains one number. Every number is written only once, so a read shows
-//! exactly which writes it has seen. The bytes of a cell are derived from its number, so a torn cell is detected.
+//! A chunk is a row of cells, and each cell contains one number. Every number is written only once,
+//! so a read shows exactly which writes it has seen. The bytes of a cell are derived from its
+//! number, so a torn cell is detected.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use common::sync::Mutex;
 
 /// The number of cells in a chunk.
 pub const CELLS: usize = 4;
-/// This is not a multiple of a block, so that writes change parts of blocks. Writes of whole chunks are large updates,
-/// which use slots; all others use the log.
+/// This is not a multiple of a block, so that writes change parts of blocks. Writes of whole chunks
+/// are large updates, which use slots; all others use the log.
 pub const CELL_BYTES: usize = 17_000;
 /// The number of bytes of a chunk that are used.
 pub const ROW_BYTES: usize = CELLS * CELL_BYTES;
@@ -61,7 +62,8 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// What the operation means for one cell, which becomes the first and only one. `None` if it does not concern the cell.
+    /// What the operation means for one cell, which becomes the first and only one. `None` if it
+    /// does not concern the cell.
     pub(crate) fn in_cell(mut self, cell: usize) -> Option<Self> {
         self.action = match self.action {
             Action::Write {

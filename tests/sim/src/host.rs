@@ -1,7 +1,7 @@
 //! A storage node with its disks, which can be started, killed, and lose power.
 //!
-//! After each start it listens under a new name, like a process that has moved to another address. So all messages of
-//! the previous process can be blocked permanently.
+//! After each start it listens under a new name, like a process that has moved to another address.
+//! So all messages of the previous process can be blocked permanently.
 
 mod slow_device;
 
@@ -23,7 +23,8 @@ use types::id::{ChainId, DirectoryLockId, DiskId, DiskIndex, TargetId};
 use self::slow_device::SlowDevice;
 use crate::{context::Context, scenario::Scenario};
 
-/// Each disk has this target, which no map names. That happens if the managers are started from an old copy, so it must stay (OP4).
+/// Each disk has this target, which no map names. That happens if the managers are started from an
+/// old copy, so it must stay (OP4).
 pub(crate) const UNLISTED: TargetId = TargetId(1 << 40);
 
 /// How a process ends.
@@ -216,7 +217,8 @@ impl Host {
         (self.disks[0].0.snapshot(), self.disks[0].1.snapshot())
     }
 
-    /// Makes the disk of a node that does not run lose everything that was written after a snapshot.
+    /// Makes the disk of a node that does not run lose everything that was written after a
+    /// snapshot.
     pub(crate) fn revert(&mut self, device: MemDevice, store: MemStore) {
         let (env, power) = (&self.context.env, &self.power);
         self.disks[0] = (device.kill(power.clone()), store.kill(env, power.clone()));

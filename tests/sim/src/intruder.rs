@@ -1,7 +1,10 @@
-//! The operator of a protected cluster with files, and an attacker who has stolen keys of read-only clients (protocol AU4, AU8, AU14).
+//! The operator of a protected cluster with files, and an attacker who has stolen keys of read-only
+//! clients (protocol AU4, AU8, AU14).
 //!
-//! The attacker may read one file. During the faults, it tries to read another one, to change both, and to call methods of other roles. The operator keeps removing its key and
-//! making a new one. Each success of the attacker is a violation, and so is each answer to a key whose removal all servers have confirmed.
+//! The attacker may read one file. During the faults, it tries to read another one, to change both,
+//! and to call methods of other roles. The operator keeps removing its key and making a new one.
+//! Each success of the attacker is a violation, and so is each answer to a key whose removal all
+//! servers have confirmed.
 
 use std::time::Duration;
 
@@ -130,7 +133,8 @@ impl Intruder {
         for number in 1.. {
             let name = format!("stolen-{number}");
             let is_listed = self.admit(&name, grant.clone()).await.is_ok();
-            // The time is simulated. The attack begins at a random moment, so that it meets different faults.
+            // The time is simulated. The attack begins at a random moment, so that it meets
+            // different faults.
             let pause = env.random_below(if once { 800 } else { 4000 });
             env.sleep(Duration::from_millis(pause)).await;
             if is_listed {

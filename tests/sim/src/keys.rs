@@ -1,4 +1,5 @@
-//! The keys of a protected cluster. Each is derived from the name of its owner, so that a run can be repeated.
+//! The keys of a protected cluster. Each is derived from the name of its owner, so that a run can
+//! be repeated.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ pub(crate) fn public(owner: &str) -> PublicKey {
     secret(owner).public().expect("all bytes are a key")
 }
 
-/// Who may connect from the beginning, besides the managers. Clients of files get their grants later. Clients of chunks have no limits.
+/// Who may connect from the beginning, besides the managers. Clients of files get their grants
+/// later. Clients of chunks have no limits.
 pub(crate) fn first_list(scenario: &Scenario) -> BTreeMap<String, FirstPrincipal> {
     let mut entries = vec![(OPERATOR.to_owned(), Role::Admin, None)];
     let storage = 1..=scenario.storage;

@@ -1,14 +1,15 @@
 //! Simulates a whole cluster in one process. A seed determines all faults.
 //!
-//! The managers, storage nodes, engines and clients run the production code, on a simulated network, simulated disks
-//! and a simulated clock. In the first phase of a run, faults are injected (`faults`) while clients work (`load`). Then
-//! all faults end, and the cluster must recover. The results of the clients and the content of the disks must obey
+//! The managers, storage nodes, engines and clients run the production code, on a simulated
+//! network, simulated disks and a simulated clock. In the first phase of a run, faults are injected
+//! (`faults`) while clients work (`load`). Then all faults end, and the cluster must recover. The
+//! results of the clients and the content of the disks must obey
 //! `docs/internals/design/replication.md`; `checks` has one file for each rule.
 //!
 //! `tests/campaign` uses the clients (`load`), their `history` and the `checks` for real processes.
 
-// Without this flag, the seed does not determine which of several ready branches runs first. It is not needed to build
-// the documentation.
+// Without this flag, the seed does not determine which of several ready branches runs first. It is
+// not needed to build the documentation.
 #[cfg(not(any(tokio_unstable, doc, doctest)))]
 compile_error!(
     "the simulation needs `--cfg tokio_unstable`, which .cargo/config.toml sets: RUSTFLAGS in the environment replaces that"

@@ -1,11 +1,12 @@
-//! Checks whether the history of a chunk is linearizable. This means that there is an order of its operations in which
-//! every read sees exactly the writes before it. If one operation ended before another began, it must be earlier in
-//! this order.
+//! Checks whether the history of a chunk is linearizable. This means that there is an order of its
+//! operations in which every read sees exactly the writes before it. If one operation ended before
+//! another began, it must be earlier in this order.
 //!
-//! The search is the one by Wing and Gong ("Testing and verifying concurrent objects", 1993). It remembers states that
-//! it has already tried, as proposed by Lowe ("Testing for linearizability", 2017). An operation with an unknown
-//! outcome may be anywhere after its beginning, or may be left out. If it has an end nevertheless, it must be earlier in the order than
-//! every operation that began after that.
+//! The search is the one by Wing and Gong ("Testing and verifying concurrent objects", 1993). It
+//! remembers states that it has already tried, as proposed by Lowe ("Testing for linearizability",
+//! 2017). An operation with an unknown outcome may be anywhere after its beginning, or may be left
+//! out. If it has an end nevertheless, it must be earlier in the order than every operation that
+//! began after that.
 
 use std::collections::BTreeSet;
 
@@ -97,9 +98,9 @@ impl<'a> Search<'a> {
         operations.all(|(operation, placed)| *placed || operation.outcome == Outcome::Unknown)
     }
 
-    /// The operations that may be next: those that began before the end of every other remaining operation. They are
-    /// sorted so that the one that ended first is last, because it is tried first. Operations that may never have run
-    /// are tried at the end.
+    /// The operations that may be next: those that began before the end of every other remaining
+    /// operation. They are sorted so that the one that ended first is last, because it is tried
+    /// first. Operations that may never have run are tried at the end.
     fn candidates(&self) -> Vec<usize> {
         let all = || self.operations.iter().enumerate();
         let placed = all().filter(|(index, _)| self.placed[*index]);

@@ -1,5 +1,5 @@
-//! The clients. Each performs one operation after the other, sometimes several at once (`burst`), and records the
-//! results.
+//! The clients. Each performs one operation after the other, sometimes several at once (`burst`),
+//! and records the results.
 
 mod burst;
 mod mount;
@@ -40,8 +40,8 @@ pub(crate) const CHUNK_SIZE: u32 = 128 << 10;
 /// The file of the first chunk. Each chunk is in a file of its own.
 const FIRST_INODE: u64 = 1000;
 
-/// The longest pauses between two operations of a client. Half of the pauses are short, so that operations come in
-/// bursts.
+/// The longest pauses between two operations of a client. Half of the pauses are short, so that
+/// operations come in bursts.
 const PAUSES_MAX: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(3)];
 
 /// Where the chunks are.

@@ -1,4 +1,5 @@
-//! A member of the manager group, which can be disconnected and stopped, and started again with its directory.
+//! A member of the manager group, which can be disconnected and stopped, and started again with its
+//! directory.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -8,7 +9,8 @@ use net::Gone;
 
 use crate::context::Context;
 
-/// The first node id of the managers. It is above those of the storage nodes, also in the largest clusters.
+/// The first node id of the managers. It is above those of the storage nodes, also in the largest
+/// clusters.
 const FIRST_ID: u32 = 10_001;
 
 pub(crate) struct Manager {
@@ -80,8 +82,8 @@ impl Manager {
         Ok(())
     }
 
-    /// First disconnects the manager, and then stops it. The content of its log stays, because every append is one
-    /// complete write.
+    /// First disconnects the manager, and then stops it. The content of its log stays, because
+    /// every append is one complete write.
     pub(crate) async fn end(&mut self, gone: Gone) {
         if let Some((running, shutdown)) = self.running.take() {
             self.context.network.remove(&name(self.index), gone);

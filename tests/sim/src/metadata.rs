@@ -1,4 +1,5 @@
-//! A metadata server, which can crash or lose power, and be started again with its store. Several of them share a simulated FoundationDB.
+//! A metadata server, which can crash or lose power, and be started again with its store. Several
+//! of them share a simulated FoundationDB.
 
 use std::{
     path::{Path, PathBuf},
@@ -121,7 +122,8 @@ impl Metadata {
         self.running.is_some()
     }
 
-    /// The name at which it listens, which is another one after each start; `None` if it is not running.
+    /// The name at which it listens, which is another one after each start; `None` if it is not
+    /// running.
     pub(crate) fn name(&self) -> Option<&str> {
         self.running.as_ref().map(|(name, ..)| name.as_str())
     }
@@ -189,7 +191,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Ends the process shortly after a commit, and loses what a server with `sync = "always"` has not synced then (DU7).
+    /// Ends the process shortly after a commit, and loses what a server with `sync = "always"` has
+    /// not synced then (DU7).
     pub(crate) async fn lose_power(&mut self, gone: Gone) {
         if self.caches.is_some() {
             self.end(gone);

@@ -33,7 +33,8 @@ impl Notes {
         self.violations.lock().extend(violations);
     }
 
-    /// Records that a read returned this many bytes of which some were never written. This is also a violation.
+    /// Records that a read returned this many bytes of which some were never written. This is also
+    /// a violation.
     pub fn strange(&self, bytes: usize, what: String) {
         *self.strange_bytes.lock() += bytes as u64;
         self.violated([what]);

@@ -1,5 +1,5 @@
-//! An operator who starts, pauses and cancels jobs at random while the faults last (protocol section 16). Afterwards, one
-//! node is emptied or lost for good, and that must come to an end.
+//! An operator who starts, pauses and cancels jobs at random while the faults last (protocol
+//! section 16). Afterwards, one node is emptied or lost for good, and that must come to an end.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -32,7 +32,8 @@ const JOB_LIMIT: Duration = Duration::from_secs(120);
 /// The pause between two looks at a job.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// The chunks that each chain has with `Operator::ShortOfSpace`. Two such chains stay below 85 % of a disk, and three do not.
+/// The chunks that each chain has with `Operator::ShortOfSpace`. Two such chains stay below 85 % of
+/// a disk, and three do not.
 const BALLAST_CHUNKS: usize = 20;
 
 /// Fills the chains, if the scenario asks for that.
@@ -112,7 +113,8 @@ async fn ask<M: Rpc>(world: &World, request: &M::Request) -> Result<M::Response,
     answer.map_err(|status| format!("{} failed after the faults: {status}", M::NAME))
 }
 
-/// Waits until no job is active, every target serves, and the disks have no other targets than the map.
+/// Waits until no job is active, every target serves, and the disks have no other targets than the
+/// map.
 async fn until_idle(world: &World) -> Result<(), String> {
     let env = &world.context.env;
     let end = env.now() + JOB_LIMIT;
@@ -154,7 +156,8 @@ async fn until_idle(world: &World) -> Result<(), String> {
     }
 }
 
-/// Ends a pause of the jobs if there are groups, because a member on a replaced disk is rebuilt by a job.
+/// Ends a pause of the jobs if there are groups, because a member on a replaced disk is rebuilt by
+/// a job.
 ///
 /// # Errors
 /// If the managers do not answer.
@@ -216,7 +219,8 @@ pub(crate) async fn finish(world: &mut World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks OP16: a node that leaves just after all others have died still counts as one that has all data.
+/// Checks OP16: a node that leaves just after all others have died still counts as one that has all
+/// data.
 async fn leave_last(world: &mut World) -> Result<(), String> {
     let env = world.context.env.clone();
     // Without jobs, no target steps down for another reason.
@@ -282,7 +286,8 @@ pub(crate) fn check_space(scenario: &Scenario, map: &RoutingInfo) -> Option<Stri
     ))
 }
 
-/// Checks OP1 and OP3: a chain has at most one target more than it should, never fewer, and loses no replica for a move.
+/// Checks OP1 and OP3: a chain has at most one target more than it should, never fewer, and loses
+/// no replica for a move.
 pub(crate) fn check_replicas(
     scenario: &Scenario,
     before: &RoutingInfo,

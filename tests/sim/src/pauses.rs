@@ -1,7 +1,9 @@
-//! Clients that close files under write leases and then pause, or lose their storage nodes (protocol DU1 to DU3).
+//! Clients that close files under write leases and then pause, or lose their storage nodes
+//! (protocol DU1 to DU3).
 //!
-//! A host that pauses for long may lose what it has not synced, so these histories need not be linearizable. `checks::synced_writes` has
-//! the rules for them. The fault begins in the few milliseconds in which the data is unsent, which random faults would rarely hit.
+//! A host that pauses for long may lose what it has not synced, so these histories need not be
+//! linearizable. `checks::synced_writes` has the rules for them. The fault begins in the few
+//! milliseconds in which the data is unsent, which random faults would rarely hit.
 
 use std::time::Duration;
 
@@ -22,7 +24,8 @@ use crate::{
 const ROUNDS: u64 = 3;
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// After a shorter one, the client has its leases in any case, also if the metadata server was away at its end.
+/// After a shorter one, the client has its leases in any case, also if the metadata server was away
+/// at its end.
 const HARMLESS: Duration = Duration::from_secs(15);
 /// The longest time until a metadata server is started again. Another one takes over in less.
 const RESTART_MAX: Duration = Duration::from_secs(5);
@@ -79,7 +82,8 @@ pub(crate) async fn run(world: &mut World) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes the writer or the storage nodes away for this long. In half of the cases, a metadata server dies meanwhile.
+/// Takes the writer or the storage nodes away for this long. In half of the cases, a metadata
+/// server dies meanwhile.
 async fn interrupt(
     world: &mut World,
     writer: &Mount,
@@ -129,7 +133,8 @@ impl Mount {
         env.sleep(up_to(env, length)).await;
         if pick(env, 2) == 0 {
             events.push(self.get(file).await?);
-            // Operations can take no simulated time, and the history would not show that the write is later.
+            // Operations can take no simulated time, and the history would not show that the write
+            // is later.
             env.sleep(Duration::from_millis(1)).await;
         }
         let idle = up_to(env, PAUSE_MAX / 3) * u32::from(pick(env, 2) == 0);

@@ -25,7 +25,8 @@ use crate::{
 
 /// How long clients may take to complete their operations after the end of all faults.
 const FINISH_LIMIT: Duration = Duration::from_secs(120);
-/// After a pause of the writers that faults have made as long as possible, the next one has to wait this long (protocol SN3).
+/// After a pause of the writers that faults have made as long as possible, the next one has to wait
+/// this long (protocol SN3).
 const NEXT_PAUSE_MAX: Duration = Duration::from_secs(9 * 30);
 /// How long the repair of damaged chunks may take after that.
 const REPAIR_LIMIT: Duration = Duration::from_secs(30);
@@ -66,8 +67,8 @@ pub const FILE_MISTAKES: [Mistake; 8] = [
 /// The mistakes that show when writers pause with unsent data.
 pub const PAUSE_MISTAKES: [Mistake; 2] = [Mistake::EndLeaseEarly, Mistake::SendOldData];
 
-/// The mistakes with the marks of several servers on FoundationDB. The model in `tests/suites/model`
-/// has most of them too.
+/// The mistakes with the marks of several servers on FoundationDB. The model in
+/// `tests/suites/model` has most of them too.
 pub const MARK_MISTAKES: [Mistake; 15] = [
     Mistake::GrantWithoutMark,
     Mistake::MarkAfterRead,
@@ -99,8 +100,8 @@ pub const LENDING_MISTAKES: [Mistake; 6] = [
 /// The mistakes of a metadata server whose namespace is on the chains.
 pub const CHAIN_MISTAKES: [Mistake; 2] = [Mistake::AppendAnywhere, Mistake::ReadWithoutLog];
 
-/// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has those
-/// that need only metadata servers.
+/// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has
+/// those that need only metadata servers.
 pub const LAYER_MISTAKES: [Mistake; 14] = [
     Mistake::FreezeWithoutSeal,
     Mistake::WriteSealed,
@@ -188,8 +189,8 @@ pub(crate) fn runtime(seed: u64) -> tokio::runtime::Runtime {
         .expect("a runtime needs a few descriptors")
 }
 
-/// The differences between replicas when no update is in progress. The clients have ended, but damaged chunks may still
-/// be repaired.
+/// The differences between replicas when no update is in progress. The clients have ended, but
+/// damaged chunks may still be repaired.
 async fn compare_replicas(env: &Env, world: &World) -> Vec<String> {
     let pauses = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
     let equal = pauses.until(env, async || {
@@ -327,8 +328,8 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
     world.wait_until_recovered().await
 }
 
-/// Reads every chunk, writes to it, and reads it again. After these writes, no update is in progress or pending (W11),
-/// so the replicas must be equal.
+/// Reads every chunk, writes to it, and reads it again. After these writes, no update is in
+/// progress or pending (W11), so the replicas must be equal.
 async fn prove(world: &World) -> Result<(), String> {
     let client = &world.clients[0];
     for chunk in 0..world.scenario.chunks {
@@ -342,8 +343,8 @@ async fn prove(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks every published map. Ends if a chain keeps changing forever, because then the simulated time would never
-/// advance.
+/// Checks every published map. Ends if a chain keeps changing forever, because then the simulated
+/// time would never advance.
 async fn look_at_maps(routing: &RoutingCache, context: &Context, scenario: &Scenario) -> String {
     let mut maps = routing.subscribe();
     let mut before: Arc<RoutingInfo> = maps.borrow_and_update().clone();

@@ -1,7 +1,9 @@
-//! Measures how much several metadata servers do on a simulated FoundationDB. Two processors cannot show that in real time.
+//! Measures how much several metadata servers do on a simulated FoundationDB. Two processors cannot
+//! show that in real time.
 //!
-//! The servers and clients are the real ones. The database has the delays of a healthy cluster, and a key can be used 20,000 times a second. A
-//! server needs `SERVICE_TIME` for each request, one at a time.
+//! The servers and clients are the real ones. The database has the delays of a healthy cluster, and
+//! a key can be used 20,000 times a second. A server needs `SERVICE_TIME` for each request, one at
+//! a time.
 
 pub mod large;
 
@@ -35,7 +37,8 @@ use crate::{
 };
 
 const SERVICE_TIME: Duration = Duration::from_micros(40);
-/// The timers of the runtime have steps of 1 ms. With a clock that is 100 times slower, the steps are 10 us.
+/// The timers of the runtime have steps of 1 ms. With a clock that is 100 times slower, the steps
+/// are 10 us.
 const CLOCK_RATE: u32 = 10_000;
 /// A round trip that is much longer than all other waits.
 const ROUND: Duration = Duration::from_millis(20);
@@ -141,7 +144,8 @@ pub(crate) fn on_chains<T>(
                 .set_service_time(server.name().unwrap_or_default(), SERVICE_TIME);
         }
         world.wait_until_recovered().await?;
-        // A client that comes before a server has stored its record stays with another one for a minute.
+        // A client that comes before a server has stored its record stays with another one for a
+        // minute.
         env.sleep(Duration::from_secs(1)).await;
         let result = work(&mut world).await;
         world.context.network.remove_all();
@@ -149,7 +153,8 @@ pub(crate) fn on_chains<T>(
     })
 }
 
-/// For how many rounds of reads a mount waits when it creates, renames and removes a file, outside of a quota and in one.
+/// For how many rounds of reads a mount waits when it creates, renames and removes a file, outside
+/// of a quota and in one.
 ///
 /// # Errors
 /// What has failed.

@@ -17,11 +17,14 @@ pub enum Load {
     /// Files in a small protected cluster, and only for as long as one attack with a stolen key
     /// takes. These runs are short.
     Access,
-    /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent data.
+    /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent
+    /// data.
     Pauses,
-    /// Files, also in `races`, and three metadata servers on FoundationDB that hang, die and are cut off from each other.
+    /// Files, also in `races`, and three metadata servers on FoundationDB that hang, die and are
+    /// cut off from each other.
     Servers,
-    /// Files, and two metadata servers whose namespace is on the chains. They also pause across a takeover and new images.
+    /// Files, and two metadata servers whose namespace is on the chains. They also pause across a
+    /// takeover and new images.
     Chains,
     /// Files in a small cluster, of which snapshots and clones are taken all the time.
     Snapshots,
@@ -39,7 +42,8 @@ impl Load {
     }
 }
 
-/// Whether an operator starts and cancels jobs. Then the manager also heals and rebalances within seconds.
+/// Whether an operator starts and cancels jobs. Then the manager also heals and rebalances within
+/// seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operator {
     /// There is none.
@@ -71,8 +75,8 @@ pub struct Scenario {
     pub chunks: u32,
     /// The approximate number of operations per chunk.
     pub operations_per_chunk: u32,
-    /// The greatest difference between the speeds of two clocks, in microseconds per second. The margin of the lease
-    /// (M4) permits a fifth.
+    /// The greatest difference between the speeds of two clocks, in microseconds per second. The
+    /// margin of the lease (M4) permits a fifth.
     pub drift_max: u32,
     /// The disk space for chunks.
     pub disk_bytes: u64,
@@ -88,8 +92,8 @@ pub struct Scenario {
     pub load: Load,
     /// Metadata servers, if clients use files. Several of them share a FoundationDB.
     pub metadata_servers: u32,
-    /// `close` may return before other clients see the data. This is only right while no client and no chain is away for long (protocol
-    /// LE10), so there are only short faults then.
+    /// `close` may return before other clients see the data. This is only right while no client and
+    /// no chain is away for long (protocol LE10), so there are only short faults then.
     pub closes_early: bool,
     /// All processes have keys. Clients of files have grants, and there is an attacker.
     pub protected: bool,
@@ -122,8 +126,8 @@ impl Scenario {
             clients: small(2, 6),
             chunks,
             operations_per_chunk: small(20, 60),
-            // Often so small that the space must be checked before an update is forwarded, but always large enough for
-            // all chunks.
+            // Often so small that the space must be checked before an update is forwarded, but
+            // always large enough for all chunks.
             disk_bytes: if env.random_below(2) == 0 {
                 8 << 20
             } else {

@@ -220,8 +220,9 @@ impl World {
         }
     }
 
-    /// What does not work yet. The managers are asked after the nodes: if a node was away and is ready again, the
-    /// managers have noticed its failure. The map that is known here may not show this yet.
+    /// What does not work yet. The managers are asked after the nodes: if a node was away and is
+    /// ready again, the managers have noticed its failure. The map that is known here may not show
+    /// this yet.
     async fn missing(&self, deadline: Instant) -> Result<Vec<String>, String> {
         let mut missing: Vec<String> = self
             .hosts

@@ -9,7 +9,8 @@ fn a_sample_of_seeds_with_coded_files_breaks_no_rule() {
     super::sample(Load::Coded);
 }
 
-/// Protocol RW3. The commit that gave a new layer its reference had an unknown result, and arrived after the swap.
+/// Protocol RW3. The commit that gave a new layer its reference had an unknown result, and arrived
+/// after the swap.
 #[test]
 fn seed_44_frees_a_layer_after_a_late_commit() {
     assert_eq!(sim::run(44, Load::Coded).violations, [""; 0]);
@@ -39,7 +40,8 @@ fn seed_11333_tells_the_maker_of_a_directory_of_new_names() {
     assert_eq!(sim::run(11333, Load::Coded).violations, [""; 0]);
 }
 
-/// Protocol EC8, C6. A member is rebuilt on its own disk, and its node misses a map before it serves.
+/// Protocol EC8, C6. A member is rebuilt on its own disk, and its node misses a map before it
+/// serves.
 #[test]
 fn seed_12832_commits_the_pending_shards_of_a_rebuilt_member() {
     assert_eq!(sim::run(12832, Load::Coded).violations, [""; 0]);

@@ -1,4 +1,5 @@
-//! Tests of the simulation itself. To run many seeds: `cargo run --release -p penstock-sim -- --seeds N`.
+//! Tests of the simulation itself. To run many seeds:
+//! `cargo run --release -p penstock-sim -- --seeds N`.
 
 mod coded;
 mod scaling;
@@ -77,7 +78,8 @@ fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
     find(others, Load::Servers, 1000);
 }
 
-/// Protocol MS9. The reader had an old write lease at the server to which the writer moved, and read the file without waiting for its data.
+/// Protocol MS9. The reader had an old write lease at the server to which the writer moved, and
+/// read the file without waiting for its data.
 #[test]
 fn seed_17102_reads_what_a_writer_that_has_moved_has_closed() {
     let violations = sim::run(17102, Load::Servers).violations;
@@ -93,7 +95,8 @@ fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {
     assert_eq!(lost(seed.expect("the mistake is found"), None), [0; 3]);
 }
 
-/// Protocol MS7. A retired server once began again at once, and changes waited for it again and again.
+/// Protocol MS7. A retired server once began again at once, and changes waited for it again and
+/// again.
 #[test]
 fn two_servers_that_cannot_reach_each_other_are_one_pause() {
     let pause = sim::directed::pause_in_a_partition().unwrap();
@@ -112,7 +115,8 @@ fn a_sample_of_seeds_with_snapshots_breaks_no_rule() {
     sample(Load::Snapshots);
 }
 
-/// Protocol SN3. Faults make the first attempt pause the writers for so long that the next one begins after more than two minutes.
+/// Protocol SN3. Faults make the first attempt pause the writers for so long that the next one
+/// begins after more than two minutes.
 #[test]
 fn seeds_3723_and_7502_finish_a_snapshot_after_a_long_pause() {
     for seed in [3723, 7502] {
@@ -120,13 +124,15 @@ fn seeds_3723_and_7502_finish_a_snapshot_after_a_long_pause() {
     }
 }
 
-/// Protocol N2. An unlink has failed at one server, and ran at another one seconds later, when the file existed.
+/// Protocol N2. An unlink has failed at one server, and ran at another one seconds later, when the
+/// file existed.
 #[test]
 fn seed_32_keeps_a_file_that_is_newer_than_a_failed_unlink() {
     assert_eq!(sim::run(32, Load::Snapshots).violations, [""; 0]);
 }
 
-/// Protocol LY4. A metadata server dies during a seal, which leaves a marker pending at the head, and the file needs no seal afterwards.
+/// Protocol LY4. A metadata server dies during a seal, which leaves a marker pending at the head,
+/// and the file needs no seal afterwards.
 #[test]
 fn seed_19981_goes_on_after_an_abandoned_seal() {
     assert_eq!(sim::run(19981, Load::Snapshots).violations, [""; 0]);
@@ -175,8 +181,8 @@ fn every_planted_mistake_with_pauses_is_found() {
     find(sim::PAUSE_MISTAKES, Load::Pauses, 1000);
 }
 
-/// Every planted mistake must be found within this number of seeds. The rarest ones show in about one of 100, and every
-/// change of the servers leads to other runs.
+/// Every planted mistake must be found within this number of seeds. The rarest ones show in about
+/// one of 100, and every change of the servers leads to other runs.
 fn find(mistakes: impl IntoIterator<Item = Mistake>, load: Load, seeds: u64) {
     for mistake in mistakes {
         let is_found = |seed: &u64| {

@@ -1,4 +1,5 @@
-//! Counts and simulated times of metadata servers on FoundationDB. They do not depend on the machine.
+//! Counts and simulated times of metadata servers on FoundationDB. They do not depend on the
+//! machine.
 
 use std::time::Duration;
 
@@ -54,7 +55,8 @@ fn the_clients_of_other_servers_do_not_notice_a_dead_one() {
     }
 }
 
-/// Protocol M10, S6 and S7, with a tenth of the size of 3FS. `penstock-sim --large 180 16` has the whole size.
+/// Protocol M10, S6 and S7, with a tenth of the size of 3FS. `penstock-sim --large 180 16` has the
+/// whole size.
 #[test]
 fn large_events_change_each_chain_only_as_often_as_necessary() {
     let (size, mut costs) = (
@@ -66,7 +68,8 @@ fn large_events_change_each_chain_only_as_often_as_necessary() {
         Vec::new(),
     );
     sim::scaling::large::measure(size, &mut |cost| costs.push(cost)).unwrap();
-    // 640 chains, and 96 targets on each node. A target that returns is syncing for a moment, unless all have died together.
+    // 640 chains, and 96 targets on each node. A target that returns is syncing for a moment,
+    // unless all have died together.
     let changes: Vec<u64> = costs.iter().map(|cost| cost.chain_changes).collect();
     assert_eq!(
         changes[..8],

@@ -1,8 +1,8 @@
-//! Checks the rules of docs/internals/protocol/20-servers.md in every state that a tiny cluster can reach, and that each planted mistake is found.
-//! `WAY=1` prints the steps to each mistake.
+//! Checks the rules of docs/internals/protocol/20-servers.md in every state that a tiny cluster can
+//! reach, and that each planted mistake is found. `WAY=1` prints the steps to each mistake.
 //!
-//! Messages and commits take any time. A commit conflicts (`dirty`) if a key that it has read for conflict was written since. Time is a step that
-//! can happen whenever the clocks allow it.
+//! Messages and commits take any time. A commit conflicts (`dirty`) if a key that it has read for
+//! conflict was written since. Time is a step that can happen whenever the clocks allow it.
 
 mod marks;
 mod writers;
@@ -36,7 +36,8 @@ fn hash(state: &impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Visits all states. Returns whether the result is right: a broken rule if and only if a mistake was planted.
+/// Visits all states. Returns whether the result is right: a broken rule if and only if a mistake
+/// was planted.
 fn check<M: Model>(name: &str, mistake: &str, model: M) -> bool {
     let start = M::State::default();
     let mut before = HashMap::from([(hash(&start), (0, ""))]);

@@ -1,5 +1,6 @@
-//! UN4, RO1, MS1 to MS8. Server X changes all units in one transaction, as a rename does. A client reads them through other servers.
-//! Only the first of those is ever retired, and only its first mark is ever cleared.
+//! UN4, RO1, MS1 to MS8. Server X changes all units in one transaction, as a rename does. A client
+//! reads them through other servers. Only the first of those is ever retired, and only its first
+//! mark is ever cleared.
 
 use super::*;
 

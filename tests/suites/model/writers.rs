@@ -1,5 +1,5 @@
-//! MS9 and DU1. A writer has its term at server 0, and may move to server 1. Both may die. Server Y reads the file for another client, and
-//! answers for the writer if its record names a dead server.
+//! MS9 and DU1. A writer has its term at server 0, and may move to server 1. Both may die. Server Y
+//! reads the file for another client, and answers for the writer if its record names a dead server.
 
 use super::*;
 
@@ -39,7 +39,8 @@ pub struct State {
     /// 1: begun, 2: `Recall` sent, 3: arrived, 4: answered, 5: has a value.
     read: u8,
     asked: usize,
-    /// What was written when the read began, what it has read, and whether its client may keep that.
+    /// What was written when the read began, what it has read, and whether its client may keep
+    /// that.
     least: u8,
     value: u8,
     grants: bool,

@@ -1,4 +1,5 @@
-//! A full disk: writers get an error, reads continue, nothing is lost, and removing files frees the space.
+//! A full disk: writers get an error, reads continue, nothing is lost, and removing files frees the
+//! space.
 
 use std::{
     fs::{self, File},
@@ -14,9 +15,9 @@ use tests::{binary, cluster::Cluster, run, second_mount::SecondMount, wait};
 const CAPACITY: u64 = 96 << 20;
 const PIECE: usize = 1 << 20;
 
-/// Programs write files until the cluster is full, and continue for a while. A file is complete unless a write, an fsync or
-/// the close of its descriptor has failed. A failed fsync reports the error once. Prints the names of the complete files
-/// and the number of others.
+/// Programs write files until the cluster is full, and continue for a while. A file is complete
+/// unless a write, an fsync or the close of its descriptor has failed. A failed fsync reports the
+/// error once. Prints the names of the complete files and the number of others.
 const REPORTED: &str = r"
 import errno, os, sys
 directory, LENGTH, REFUSED = sys.argv[1], 1_500_000, 12
@@ -63,8 +64,8 @@ for number in map(int, sys.argv[2:]):
     assert found == b'%05d' % number * (LENGTH // 5), (number, len(found))
 ";
 
-/// Each file has a chunk. When the cluster is full, a write can still add to it, but finds no space for the next chunk. After that, the
-/// file grows in one of several ways.
+/// Each file has a chunk. When the cluster is full, a write can still add to it, but finds no space
+/// for the next chunk. After that, the file grows in one of several ways.
 const FAILED_IN_PART: &str = r"
 import errno, os, sys
 here, there = sys.argv[1:]

@@ -1,5 +1,5 @@
-//! Invalid data at the ports: random bytes, frames that announce 4 GiB, other protocols, and connections without any
-//! data.
+//! Invalid data at the ports: random bytes, frames that announce 4 GiB, other protocols, and
+//! connections without any data.
 
 use std::{
     fs,
@@ -62,7 +62,8 @@ fn messages() -> Vec<Vec<u8>> {
         vec![0; 64],
         vec![0xff; 4096],
     ];
-    // Every kind of frame announces first a body and then a payload of 4 GiB, with correct checksums.
+    // Every kind of frame announces first a body and then a payload of 4 GiB, with correct
+    // checksums.
     for kind in 0..=6 {
         messages.push(frame(kind, u32::MAX, 0));
         messages.push(frame(kind, 0, 1 << 32));
@@ -85,8 +86,8 @@ fn frame(kind: u8, body_length: u32, payload_length: u64) -> Vec<u8> {
     bytes
 }
 
-/// Sends `message` and waits until the server closes the connection or answers. The server may close it while the
-/// message is being sent.
+/// Sends `message` and waits until the server closes the connection or answers. The server may
+/// close it while the message is being sent.
 fn send(address: &str, message: &[u8]) {
     let mut stream = TcpStream::connect(address).expect("the port is open");
     stream

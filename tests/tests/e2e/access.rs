@@ -176,7 +176,8 @@ impl Keys<'_> {
     }
 }
 
-/// Each role calls each method of a running cluster. The requests are empty, so nothing changes if they are allowed.
+/// Each role calls each method of a running cluster. The requests are empty, so nothing changes if
+/// they are allowed.
 #[test]
 fn a_role_can_call_the_methods_of_the_table_and_no_others() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

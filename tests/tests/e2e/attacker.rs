@@ -265,7 +265,8 @@ impl Attacker {
         })
     }
 
-    /// Whether some head runs an update of a file, on behalf of this client. The update changes no byte.
+    /// Whether some head runs an update of a file, on behalf of this client. The update changes no
+    /// byte.
     pub(super) fn writes(
         &self,
         inode: InodeId,

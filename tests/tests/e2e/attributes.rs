@@ -211,8 +211,8 @@ open(here + '/other', 'w').close()
 assert os.listdir(there) == ['other']
 ";
 
-/// A user who has access only through a supplementary group. Checks that the kernel does not make must still refuse
-/// access.
+/// A user who has access only through a supplementary group. Checks that the kernel does not make
+/// must still refuse access.
 const TEAM: &str = r"
 import errno, os, sys
 here, there = (os.path.join(mount, 'team') for mount in sys.argv[1:3])

@@ -14,7 +14,8 @@ use tests::{
     wait,
 };
 
-/// Creates and replaces files until `stop` is set. It also ends after a time limit, because the test may have failed.
+/// Creates and replaces files until `stop` is set. It also ends after a time limit, because the
+/// test may have failed.
 fn work(dir: &Path, stop: &AtomicBool) -> u64 {
     fs::create_dir(dir).expect("a directory can be made");
     let (mut made, end) = (0, wait::now() + Duration::from_secs(60));
@@ -70,8 +71,8 @@ pub(super) fn lose_and_restore(cluster: &Cluster, backup: &Path) -> Ended {
 
 /// Changes files after the backup. Returns the removed ones.
 fn change_files(cluster: &Cluster) -> [PathBuf; 2] {
-    // These files are removed after the backup, so the restore brings back their names, but not their chunks. New files
-    // lose their names, but not their data.
+    // These files are removed after the backup, so the restore brings back their names, but not
+    // their chunks. New files lose their names, but not their data.
     let removed = ["removed", "accepted"].map(|name| cluster.mount().join(name));
     for path in &removed {
         fs::remove_file(path).expect("a file can be removed");

@@ -60,7 +60,8 @@ fn expect_all_loads(report: &Value) {
         "write_1m",
         "overwrite_4k",
     ] {
-        // fio counts its CPU time in milliseconds, so it can report none while other tests keep the disk busy.
+        // fio counts its CPU time in milliseconds, so it can report none while other tests keep the
+        // disk busy.
         let is_starved = report["figures"][load]["raw"]
             .as_f64()
             .is_some_and(|rate| rate < 500.0);

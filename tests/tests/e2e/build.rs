@@ -1,4 +1,5 @@
-//! Development tools work on the mount: git and cargo make heavy use of mmap, rename, locks and time stamps.
+//! Development tools work on the mount: git and cargo make heavy use of mmap, rename, locks and
+//! time stamps.
 
 use std::{fs, path::Path, process::Command};
 
@@ -67,7 +68,8 @@ fn make_repository(dir: &Path) {
             &["commit", "--quiet", "--message", &format!("note {number}")],
         );
     }
-    // Cargo writes this file during the first build. It is committed here, so that the clone stays clean.
+    // Cargo writes this file during the first build. It is committed here, so that the clone stays
+    // clean.
     run::run(
         Command::new("cargo")
             .args(["generate-lockfile", "--offline"])

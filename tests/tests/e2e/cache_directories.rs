@@ -106,7 +106,8 @@ fn files_can_be_linked_out_of_a_cache_and_get_no_second_name_in_it() {
         assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
         fs::hard_link(&path, outside(number)).expect("a link out of a cache works");
     }
-    // A file whose close is still in the background stays (TR6), and the next one goes instead. So only the number is certain.
+    // A file whose close is still in the background stays (TR6), and the next one goes instead. So
+    // only the number is certain.
     let left = wait::until("three files are counted and left", LIMIT, || {
         let used = first(&cluster, "file caches")["used"]["bytes"].clone();
         match names(&cache) {

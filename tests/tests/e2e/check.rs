@@ -1,4 +1,5 @@
-//! `penstock admin check` finds planted damage, and nothing in a cluster that is only busy (protocol CK1 to CK5).
+//! `penstock admin check` finds planted damage, and nothing in a cluster that is only busy
+//! (protocol CK1 to CK5).
 
 use std::{
     fs::{self, File},

@@ -1,7 +1,7 @@
 //! A protected cluster needs no correct clock, and nothing in it expires (protocol AU20).
 //!
-//! libfaketime gives each process a date of its own, which it reads from a file at each call. The monotonic clock is
-//! real.
+//! libfaketime gives each process a date of its own, which it reads from a file at each call. The
+//! monotonic clock is real.
 
 use std::{
     fs,

@@ -1,4 +1,5 @@
-//! Disks of a storage node that are missing or broken, or whose order in the configuration has changed.
+//! Disks of a storage node that are missing or broken, or whose order in the configuration has
+//! changed.
 
 use std::{
     collections::BTreeMap,
@@ -92,8 +93,8 @@ fn no_replicas_are_written_to_a_disk_that_is_not_mounted() {
     fs::write(&file, vec![7; 3 << 20]).expect("a file can be written");
     let data = cluster.dir().join("storage-2/data");
     let disk = data.join("disk-0");
-    // The mount point exists, but nothing is mounted. First this is the directory of a disk, then the whole directory
-    // of the node.
+    // The mount point exists, but nothing is mounted. First this is the directory of a disk, then
+    // the whole directory of the node.
     for lost in [&disk, &data] {
         cluster.kill("storage-2");
         fs::remove_dir_all(lost).expect("a directory can be removed");
@@ -142,7 +143,8 @@ fn a_node_serves_its_working_disks_in_any_order() {
     cluster.wait_all_serving();
     wait_serving(&cluster, 1, &[0, 1, 2, 3]);
 
-    // Disk 1 is removed from the configuration, disk 3 cannot be written, and the other two exchange their positions.
+    // Disk 1 is removed from the configuration, disk 3 cannot be written, and the other two
+    // exchange their positions.
     cluster.kill("storage-1");
     configure(&[two, three, &first]);
     let lock = three.join("LOCK");

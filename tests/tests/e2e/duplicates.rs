@@ -1,4 +1,5 @@
-//! Two processes with one node id, of which one runs on a copy of the data directory (protocol M13, M14).
+//! Two processes with one node id, of which one runs on a copy of the data directory
+//! (protocol M13, M14).
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -118,7 +119,8 @@ fn a_replaced_metadata_server_that_cannot_write_the_mark_closes_its_store() {
     assert_eq!(cluster.pid("meta-1"), first);
 }
 
-/// The first process follows the maps, in which its node serves, but it has not got the second generation of files.
+/// The first process follows the maps, in which its node serves, but it has not got the second
+/// generation of files.
 fn replace_during_a_pause(role: &'static str) -> (Cluster, Copied) {
     // On the chains, the directory of a metadata server is only a cache, so no copy is outdated.
     let cluster = match role {

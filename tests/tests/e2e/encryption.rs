@@ -24,7 +24,8 @@ fn background(work: impl FnOnce() + Send + 'static) {
     started.expect("the system has room for a thread");
 }
 
-/// Forwards connections to a server and records them, like an attacker on the network. Returns its address.
+/// Forwards connections to a server and records them, like an attacker on the network. Returns its
+/// address.
 fn relay(server: String, wire: &Wire) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("it listens").to_string();
@@ -56,7 +57,8 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, wire: &Wire) {
     let _was_open = to.shutdown(Shutdown::Both).is_ok();
 }
 
-/// Writes a file that repeats a new text, and reads it from the storage nodes. Returns whether the relays have seen the text.
+/// Writes a file that repeats a new text, and reads it from the storage nodes. Returns whether the
+/// relays have seen the text.
 fn is_readable_on_the_wire(cluster: &Cluster, wire: &Wire, number: &mut u32) -> bool {
     *number += 1;
     let text = format!("the secret {number:05}");

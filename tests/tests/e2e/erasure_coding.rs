@@ -245,7 +245,8 @@ fn a_backup_from_before_a_conversion_restores_all_files_and_no_shard_outlives_th
     until_chunks(&cluster, 0);
 }
 
-/// Protocol RW4. The first freeze after a snapshot saves the record of a file, so both have to get the coded layer.
+/// Protocol RW4. The first freeze after a snapshot saves the record of a file, so both have to get
+/// the coded layer.
 #[test]
 fn snapshots_and_clones_keep_no_replicas_and_files_can_be_turned_back() {
     let cluster = impatient(&["--storage", "3", "--replicas", "2"]);

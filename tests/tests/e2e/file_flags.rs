@@ -1,4 +1,5 @@
-//! What ext4 has for containers and for protection: whiteouts (protocol N5), and the flags of chattr(1) (N10).
+//! What ext4 has for containers and for protection: whiteouts (protocol N5), and the flags of
+//! chattr(1) (N10).
 
 use std::{
     fs::{self, File},
@@ -33,7 +34,8 @@ fn expect_refused(dir: &Path, scripts: &[&str]) {
     }
 }
 
-/// The kernel lets a program change an append-only file through a mapping. The change is refused, and disappears on this host too.
+/// The kernel lets a program change an append-only file through a mapping. The change is refused,
+/// and disappears on this host too.
 const MAPPED: &str = "
 import mmap, os, sys, time
 view = mmap.mmap(os.open(sys.argv[1], os.O_RDWR | os.O_APPEND), 3)

@@ -1,4 +1,5 @@
-//! What an operator meets first: standing invitations, options, disks, and `/readyz` (protocol AU23, AU24, OP33).
+//! What an operator meets first: standing invitations, options, disks, and `/readyz`
+//! (protocol AU23, AU24, OP33).
 
 use std::fs;
 

@@ -15,8 +15,8 @@ const SHAPE: [&str; 4] = ["--storage", "3", "--replicas", "3"];
 const DIRECTORIES: usize = 4;
 /// Small, so that files are created quickly. Each file uses a chunk on three disks.
 const BYTES: usize = 5000;
-/// The time from the last removal until all chunks are removed. For larger numbers of files, a second is added for each
-/// group of this many files.
+/// The time from the last removal until all chunks are removed. For larger numbers of files, a
+/// second is added for each group of this many files.
 const LIMIT: Duration = Duration::from_secs(60);
 const FILES_PER_SECOND: u64 = 500;
 
@@ -107,7 +107,8 @@ fn remove_and_kill(cluster: &Cluster, directories: &[PathBuf], files: usize) -> 
             if removing.is_finished() && deaths >= victims.len() {
                 break;
             }
-            // On the chains, each death pauses the removals. They need some time between two deaths.
+            // On the chains, each death pauses the removals. They need some time between two
+            // deaths.
             wait::until("further removals", LIMIT, || {
                 let count = removed.load(Relaxed);
                 let goes_on = count >= files / 10 * deaths || removing.is_finished();

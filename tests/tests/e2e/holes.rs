@@ -85,7 +85,8 @@ fn programs_find_data_and_holes() {
     run::ok("python3", ["-c", SEEK, &file]);
 }
 
-/// One host has written behind the end that the metadata server knows: direct writes are reported only once a second.
+/// One host has written behind the end that the metadata server knows: direct writes are reported
+/// only once a second.
 const ZEROED: &str = r"
 import ctypes, mmap, os, sys
 here, there = (os.path.join(mount, 'zeroed') for mount in sys.argv[1:])

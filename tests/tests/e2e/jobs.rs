@@ -1,4 +1,5 @@
-//! Each job of an operator is one command, or none, and programs see only short pauses (protocol section 16).
+//! Each job of an operator is one command, or none, and programs see only short pauses (protocol
+//! section 16).
 
 use std::{fs, io::Write as _, time::Duration};
 
@@ -9,7 +10,8 @@ use tests::{cluster::Cluster, joined, metrics, prober::Prober, process, run, wai
 use super::servers;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(90);
-/// Shorter than the time after which the manager would notice a dead node. The goal is 0.2 s, but tests share their machine.
+/// Shorter than the time after which the manager would notice a dead node. The goal is 0.2 s, but
+/// tests share their machine.
 pub(super) const PAUSE_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) fn admin(cluster: &Cluster, line: &str) -> run::Ended {
@@ -33,7 +35,8 @@ fn targets_on(cluster: &Cluster, node: u32) -> usize {
         .count()
 }
 
-/// Starts a cluster whose managers have these settings for jobs, and writes a file that reaches all chains.
+/// Starts a cluster whose managers have these settings for jobs, and writes a file that reaches all
+/// chains.
 pub(super) fn start(shape: &str, settings: &[(&str, &str)]) -> (Cluster, Vec<u8>) {
     let cluster = Cluster::up(&shape.split(' ').collect::<Vec<_>>());
     if !settings.is_empty() {
@@ -282,7 +285,8 @@ fn a_running_node_takes_a_replacement_and_an_additional_disk() {
     assert!(fs::read(cluster.mount().join("data")).expect("it can be read") == content);
 }
 
-/// OP11. A node once opened a disk of which only the mark was there yet, filled it anew under its old id, and lost writes.
+/// OP11. A node once opened a disk of which only the mark was there yet, filled it anew under its
+/// old id, and lost writes.
 #[test]
 fn a_node_does_not_take_a_part_of_a_copy_for_its_disk() {
     let (cluster, _) = start("--storage 2 --replicas 2", &[]);

@@ -1,5 +1,5 @@
-//! The process of a mount is killed while programs write through it. What was synced or renamed must be complete
-//! afterwards. The rest of each file may contain only what was written there.
+//! The process of a mount is killed while programs write through it. What was synced or renamed
+//! must be complete afterwards. The rest of each file may contain only what was written there.
 
 use std::{
     fs::{self, File},
@@ -14,7 +14,8 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use rustix::fs::OFlags;
 use tests::{cluster::Cluster, history::History, process, run};
 
-/// `PENSTOCK_SEED` changes it. It determines what the programs write and the number of operations before each kill.
+/// `PENSTOCK_SEED` changes it. It determines what the programs write and the number of operations
+/// before each kill.
 const SEED: u64 = 20;
 /// The smallest possible value, so that the files have many chunks.
 const CHUNK_SIZE: usize = 64 << 10;
@@ -23,8 +24,8 @@ const OPERATIONS_MAX: i64 = 1_000;
 /// The length of a file that is overwritten at random.
 const OVERWRITTEN: usize = 5 * CHUNK_SIZE + 1234;
 
-/// Kills the process of the mount after a number of operations, at once after the last of them has returned. So data
-/// that an operation leaves in the memory of this process is lost.
+/// Kills the process of the mount after a number of operations, at once after the last of them has
+/// returned. So data that an operation leaves in the memory of this process is lost.
 struct Killer {
     mount: u32,
     operations_left: AtomicI64,
@@ -32,10 +33,11 @@ struct Killer {
 }
 
 impl Killer {
-    /// A program calls this after each operation, and stops if the result is an error. Then the operation may have
-    /// failed.
+    /// A program calls this after each operation, and stops if the result is an error. Then the
+    /// operation may have failed.
     fn returned<T>(&self, result: io::Result<T>) -> Result<T, Killed> {
-        // The flag is set before the kill. So if it is not set here, the process was alive when the operation returned.
+        // The flag is set before the kill. So if it is not set here, the process was alive when the
+        // operation returned.
         if self.killed.load(Ordering::SeqCst) {
             return Err(Killed);
         }
@@ -74,7 +76,8 @@ impl Expected {
     }
 }
 
-/// A program: writes files in a directory until the mount is killed, and records what it expects of them.
+/// A program: writes files in a directory until the mount is killed, and records what it expects of
+/// them.
 type Program = fn(&Killer, &Path, &mut SmallRng, &mut Vec<Expected>) -> Result<(), Killed>;
 
 /// Bytes without zeros, see `History`.
@@ -82,7 +85,8 @@ fn content(rng: &mut SmallRng, length: usize) -> Vec<u8> {
     (0..length).map(|_| rng.random_range(1..=255)).collect()
 }
 
-/// Appends to a file, syncs it now and then, and sometimes closes and reopens it. `flags` are used for opening it.
+/// Appends to a file, syncs it now and then, and sometimes closes and reopens it. `flags` are used
+/// for opening it.
 fn append(
     killer: &Killer,
     path: PathBuf,
@@ -178,8 +182,9 @@ fn write_small_files(
     Ok(())
 }
 
-/// Replaces a file again and again, as editors and package managers do: writes a new file and renames it. Half of the
-/// new files are still open at this time. Nothing is synced, but after the rename the name must show the whole content.
+/// Replaces a file again and again, as editors and package managers do: writes a new file and
+/// renames it. Half of the new files are still open at this time. Nothing is synced, but after the
+/// rename the name must show the whole content.
 fn replace(
     killer: &Killer,
     dir: &Path,
@@ -237,7 +242,8 @@ fn write_until_killed(killer: &Killer, dir: &Path, seed: u64) -> Vec<Vec<Expecte
     })
 }
 
-/// The differences. The versions of the replaced file are alternatives, so one of them must be right.
+/// The differences. The versions of the replaced file are alternatives, so one of them must be
+/// right.
 fn differences(programs: &[Vec<Expected>]) -> Vec<String> {
     let mut wrong = Vec::new();
     for files in programs {

@@ -10,8 +10,8 @@ use std::{
 use rustix::process::Signal;
 use tests::{cluster::Cluster, process, run, wait};
 
-/// The time until a program has ended after its signal. The mount answers after 1 to 2 s. Without that, it would be the
-/// time limit of the operation, 60 s.
+/// The time until a program has ended after its signal. The mount answers after 1 to 2 s. Without
+/// that, it would be the time limit of the operation, 60 s.
 const END_LIMIT: Duration = Duration::from_secs(10);
 
 /// How long a program runs before the signal, so that it waits for the mount.

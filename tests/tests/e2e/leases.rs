@@ -1,4 +1,5 @@
-//! What one host changes is seen on all others at once (protocol LE1 to LE4), and files stay readable while they are open (LE5).
+//! What one host changes is seen on all others at once (protocol LE1 to LE4), and files stay
+//! readable while they are open (LE5).
 
 use std::{
     fs::{self, TryLockError},
@@ -68,8 +69,8 @@ fn a_file_that_is_open_stays_readable_when_another_host_replaces_it() {
     drop(file);
 }
 
-/// Each new version of a data set takes the place of the old one, which is removed at once. Readers on another host get complete files of
-/// either version, and never an old one after a new one.
+/// Each new version of a data set takes the place of the old one, which is removed at once. Readers
+/// on another host get complete files of either version, and never an old one after a new one.
 #[test]
 fn a_data_set_can_be_replaced_while_eight_loaders_read_it() {
     const VERSIONS: u8 = 12;
@@ -253,7 +254,8 @@ fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
     assert_eq!(fs::read(&path).expect("it can be read"), b"new");
 }
 
-/// A host is suspended while it has unsent data, and another one writes the same file (protocol LE12).
+/// A host is suspended while it has unsent data, and another one writes the same file
+/// (protocol LE12).
 #[test]
 fn a_suspended_host_does_not_replace_what_others_have_written_since() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

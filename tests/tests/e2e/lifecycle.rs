@@ -129,7 +129,8 @@ fn a_background_mount_returns_when_the_file_system_answers() {
     run::penstock(["umount", &second]).expect_error(1, &["is not a mount point"]);
 }
 
-/// What clusters have in shared memory. A simulation, which may run at the same time, has its files there as well.
+/// What clusters have in shared memory. A simulation, which may run at the same time, has its files
+/// there as well.
 fn shared_memory() -> Vec<String> {
     let entries = fs::read_dir("/dev/shm").into_iter().flatten().flatten();
     let mut names: Vec<String> = entries

@@ -14,7 +14,8 @@ use super::grants::admin;
 const MIB: u64 = 1 << 20;
 const LIMIT: u64 = 64 * MIB;
 
-/// Runs `work` on four mounts at the same time, with the number of the mount and the same directory on each.
+/// Runs `work` on four mounts at the same time, with the number of the mount and the same directory
+/// on each.
 fn on_four_mounts(cluster: &Cluster, directory: &str, work: impl Fn(u64, &Path) + Sync) {
     let mounts = ["a", "b", "c", "d"].map(|name| SecondMount::named(cluster, name));
     thread::scope(|scope| {
@@ -39,7 +40,8 @@ pub(super) fn first(cluster: &Cluster, command: &str) -> serde_json::Value {
     all.into_iter().next().unwrap_or_default()
 }
 
-/// Each mount fills the directory in another way: one stream, small files, appends, and fallocate(2) before each write.
+/// Each mount fills the directory in another way: one stream, small files, appends, and
+/// fallocate(2) before each write.
 fn fill(number: u64, directory: &Path) -> io::Result<()> {
     let (path, block) = (directory.join(number.to_string()), [7; 100_000]);
     let mut stream = File::create(&path)?;

@@ -1,4 +1,5 @@
-//! What other users of the machine can access in a cluster, and what happens if they hold many connections.
+//! What other users of the machine can access in a cluster, and what happens if they hold many
+//! connections.
 
 use std::{
     fs::{self, Permissions},
@@ -109,8 +110,8 @@ fn idle_connections_neither_fail_a_disk_nor_block_others() {
         }
         for address in [&service.address, &service.admin_address] {
             for _ in 0..140 {
-                // A server without free descriptors accepts no connections, but the kernel still completes them until
-                // its queue is full.
+                // A server without free descriptors accepts no connections, but the kernel still
+                // completes them until its queue is full.
                 let address = address.parse().expect("an address");
                 idle.extend(TcpStream::connect_timeout(
                     &address,

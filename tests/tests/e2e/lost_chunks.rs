@@ -32,7 +32,8 @@ for flags in [os.O_RDONLY, os.O_RDWR, os.O_RDONLY | os.O_DIRECT]:
     os.close(file)
 ";
 
-/// One host makes holes in all ways, fills them, cuts the file and replaces it. Reads on both hosts never fail.
+/// One host makes holes in all ways, fills them, cuts the file and replaces it. Reads on both hosts
+/// never fail.
 const CHANGING: &str = r"
 import ctypes, mmap, os, random, sys, threading, time
 here, there = (os.path.join(mount, 'changing') for mount in sys.argv[1:])

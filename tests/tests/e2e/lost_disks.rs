@@ -1,4 +1,5 @@
-//! Processes that restart without their data directories, because a disk was not mounted or was replaced.
+//! Processes that restart without their data directories, because a disk was not mounted or was
+//! replaced.
 
 use std::{fs, process::Command, time::Duration};
 

@@ -1,4 +1,5 @@
-//! All managers are lost, and one command makes a new one from the files of the storage nodes (protocol RM3 to RM7).
+//! All managers are lost, and one command makes a new one from the files of the storage nodes
+//! (protocol RM3 to RM7).
 
 use std::{fs, path::Path};
 
@@ -44,7 +45,8 @@ fn lose_manager(cluster: &Cluster) -> String {
     address.split('#').next().expect("an address").to_owned()
 }
 
-/// Does what the command has said. `dev` does not know the new manager, so the processes are started here.
+/// Does what the command has said. `dev` does not know the new manager, so the processes are
+/// started here.
 fn follow_advice(cluster: &Cluster, advice: &str, servers: &[&str]) -> Vec<Node> {
     assert!(advice.contains("MUST NEVER START AGAIN"), "{advice}");
     let line = advice

@@ -1,4 +1,5 @@
-//! A disk returns without its last writes, mostly after all storage nodes have died (protocol DU4, DU5).
+//! A disk returns without its last writes, mostly after all storage nodes have died
+//! (protocol DU4, DU5).
 
 use std::{
     fs::{self, File},
@@ -14,7 +15,8 @@ use super::jobs::LIMIT;
 pub(super) const SHAPE: [&str; 6] = ["--storage", "3", "--replicas", "3", "--chains", "2"];
 const FILE_BYTES: usize = 100_000;
 
-/// Writes and syncs ten files for each generation so far, so that old ones change and new ones appear.
+/// Writes and syncs ten files for each generation so far, so that old ones change and new ones
+/// appear.
 pub(super) fn write_files(cluster: &Cluster, generation: u8) {
     for number in 0..10 * generation {
         let path = cluster.mount().join(format!("file-{number}"));
@@ -73,7 +75,8 @@ pub(super) fn until_state(cluster: &Cluster, state: &str, count: usize) {
     });
 }
 
-/// A cluster with two generations of files, and a copy of the disk of node 1 that has only the first.
+/// A cluster with two generations of files, and a copy of the disk of node 1 that has only the
+/// first.
 fn with_old_disk() -> (Cluster, OldCopy) {
     let cluster = Cluster::up(&SHAPE);
     write_files(&cluster, 1);

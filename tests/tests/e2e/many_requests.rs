@@ -1,13 +1,13 @@
-//! A user sends more requests than a mount processes at the same time. Whatever these requests wait for, the mount
-//! keeps working.
+//! A user sends more requests than a mount processes at the same time. Whatever these requests wait
+//! for, the mount keeps working.
 
 use std::{fs, process::Command};
 
 use tests::{cluster::Cluster, run};
 
-/// Each thread searches for data in a file after it has changed a page of the file through a mapping. The kernel writes
-/// this page back while it waits for the result. If it could not, only a forced unmount would release the waiting
-/// threads.
+/// Each thread searches for data in a file after it has changed a page of the file through a
+/// mapping. The kernel writes this page back while it waits for the result. If it could not, only a
+/// forced unmount would release the waiting threads.
 const SEEK: &str = r"
 import ctypes, mmap, os, select, sys, threading
 directory, COUNT, LENGTH = sys.argv[1], 40, 1 << 20
@@ -37,8 +37,8 @@ for thread in threads:
 assert len(found) == COUNT and all(at <= LENGTH // 2 for at in found.values()), found
 ";
 
-/// The storage node hangs, and a user writes to more files than the limit allows. Operations on names and attributes
-/// must still work, for this user and for others.
+/// The storage node hangs, and a user writes to more files than the limit allows. Operations on
+/// names and attributes must still work, for this user and for others.
 const WRITE: &str = r"
 import json, os, signal, sys, threading, time
 directory, storage, COUNT = os.open(sys.argv[1], os.O_RDONLY), int(sys.argv[2]), 40

@@ -1,12 +1,13 @@
-//! Several mounts use one file. fcntl and flock locks work between them. A program that gets a lock or opens the file
-//! sees everything that others wrote before. Appends lose no data, even without locks.
+//! Several mounts use one file. fcntl and flock locks work between them. A program that gets a lock
+//! or opens the file sees everything that others wrote before. Appends lose no data, even without
+//! locks.
 
 use std::{fs, process::Command};
 
 use tests::{cluster::Cluster, run};
 
-/// Two processes on each mount count in one file and write lines at the end of another one. All of them keep both files
-/// open.
+/// Two processes on each mount count in one file and write lines at the end of another one. All of
+/// them keep both files open.
 const COUNT: &str = r"
 import fcntl, os, subprocess, sys
 ROUNDS = 40
@@ -34,9 +35,9 @@ for mount in mounts:
     assert len(set(lines)) == len(lines) == 4 * ROUNDS, (len(set(lines)), len(lines))
 ";
 
-/// A program that opens a file sees the changes made through the other mount, even if it has just read the file's
-/// attributes. This includes the end of the file, by every method to find it. With an old end, the program would
-/// overwrite data that others have appended.
+/// A program that opens a file sees the changes made through the other mount, even if it has just
+/// read the file's attributes. This includes the end of the file, by every method to find it. With
+/// an old end, the program would overwrite data that others have appended.
 const CLOSE_TO_OPEN: &str = r"
 import os, sys
 first, second = (os.path.join(mount, 'seen') for mount in sys.argv[1:3])
@@ -85,8 +86,8 @@ for n in range(ROUNDS):
 assert not old, (len(old), old[:5])
 ";
 
-/// A program that maps a file sees what was written before it opened the file. Meanwhile another program on the same mount
-/// reads the file all the time, so that old data is read ahead.
+/// A program that maps a file sees what was written before it opened the file. Meanwhile another
+/// program on the same mount reads the file all the time, so that old data is read ahead.
 const MAPPED: &str = r"
 import mmap, os, sys, threading, time
 first, second = (os.path.join(mount, 'mapped') for mount in sys.argv[1:3])
@@ -146,7 +147,8 @@ for mount in mounts:
     assert found == {letter: PIECES * LENGTH for letter in 'abcd'}, found
 ";
 
-/// One process holds a lock and others wait, until they are interrupted or the first process is killed.
+/// One process holds a lock and others wait, until they are interrupted or the first process is
+/// killed.
 const WAIT: &str = r"
 import errno, fcntl, os, signal, subprocess, sys, time
 first, second = (os.path.join(mount, 'held') for mount in sys.argv[1:3])
@@ -214,7 +216,8 @@ fn locks_appends_and_opens_hold_between_mounts() {
     });
     let unmounted = run::penstock(["umount", second]);
     if unmounted.code != Some(0) {
-        // If a script failed, its programs may still have files open. A remaining mount would block all later tests.
+        // If a script failed, its programs may still have files open. A remaining mount would block
+        // all later tests.
         run::penstock(["umount", "--lazy", second]).expect_ok("umount --lazy");
     }
     for ended in ended {

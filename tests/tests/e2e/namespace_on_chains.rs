@@ -1,4 +1,5 @@
-//! The namespace is stored on the chains, and the directory of a metadata server is only a cache (protocol NL1 to NL8).
+//! The namespace is stored on the chains, and the directory of a metadata server is only a cache
+//! (protocol NL1 to NL8).
 
 use std::{
     fs,
@@ -267,7 +268,8 @@ fn a_store_that_is_chosen_while_another_server_runs_never_replaces_the_namespace
     assert_eq!(count(&cluster), 100);
 }
 
-/// The server is suspended between its check that no other one runs and its record. The result has to be right wherever the signal finds it.
+/// The server is suspended between its check that no other one runs and its record. The result has
+/// to be right wherever the signal finds it.
 #[test]
 fn a_chosen_store_never_replaces_what_another_server_has_stored_during_a_pause() {
     let cluster = cluster(2);
@@ -316,7 +318,8 @@ fn a_chosen_store_that_is_killed_before_or_after_its_record_replaces_the_namespa
     }
     let choice = choose(&cluster, &directory);
 
-    // The check takes 3 s. The first sync after it comes between the seal of the old log and the record.
+    // The check takes 3 s. The first sync after it comes between the seal of the old log and the
+    // record.
     let admin = cluster.service("meta-1").admin_address;
     let (mut chosen, mut log) = start_by_hand(&cluster);
     wait::until("the check", PAUSE_MAX, || {

@@ -63,7 +63,8 @@ fn servers_replace_their_keys_and_users_notice_nothing() {
     assert_eq!(cluster.pids(), pids, "no process was restarted");
 }
 
-/// A dead metadata server confirms nothing. So the storage node waits between two steps, and is killed there.
+/// A dead metadata server confirms nothing. So the storage node waits between two steps, and is
+/// killed there.
 #[test]
 fn a_server_that_is_killed_while_it_replaces_its_key_finishes_after_its_start() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);

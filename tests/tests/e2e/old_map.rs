@@ -10,7 +10,8 @@ use super::{
     lost_writes::{OldCopy, SHAPE, expect_files, until_state, write_files},
 };
 
-/// A cluster in which node 1 lacks the second generation of files, and a copy of the manager in which it still serves.
+/// A cluster in which node 1 lacks the second generation of files, and a copy of the manager in
+/// which it still serves.
 fn with_old_manager() -> (Cluster, OldCopy) {
     let cluster = Cluster::up(&SHAPE);
     write_files(&cluster, 1);

@@ -1,5 +1,5 @@
-//! Storage nodes do not answer for a while, and programs write more than a mount may buffer. The writers wait, all others
-//! continue, the memory of the mount is bounded, and nothing is lost.
+//! Storage nodes do not answer for a while, and programs write more than a mount may buffer. The
+//! writers wait, all others continue, the memory of the mount is bounded, and nothing is lost.
 
 use std::{
     fs::{self, File},
@@ -77,8 +77,8 @@ impl Files {
     }
 }
 
-/// Stops the nodes, writes all files, and continues the nodes after `OUTAGE`. Calls `others` all the time until
-/// then. Panics if a write fails, or if the mount uses too much memory.
+/// Stops the nodes, writes all files, and continues the nodes after `OUTAGE`. Calls `others` all
+/// the time until then. Panics if a write fails, or if the mount uses too much memory.
 fn write_during_outage(cluster: &Cluster, nodes: &[&str], files: &Files, mut others: impl FnMut()) {
     let (mount, written) = (cluster.serving_pid(), AtomicU64::new(0));
     let nodes: Vec<u32> = nodes.iter().map(|node| cluster.pid(node)).collect();

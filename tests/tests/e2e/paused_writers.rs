@@ -1,5 +1,5 @@
-//! A host has closed files whose data is still in its memory, and then it pauses, or the servers do. What another host syncs after that is
-//! never replaced by this data (protocol DU1 to DU3).
+//! A host has closed files whose data is still in its memory, and then it pauses, or the servers
+//! do. What another host syncs after that is never replaced by this data (protocol DU1 to DU3).
 
 use std::{
     fs::{self, File},
@@ -76,7 +76,8 @@ impl Hosts {
         self.second.path().join(name)
     }
 
-    /// Writes and closes the files on the first host. The storage node is dead, so that their data is certainly not sent yet.
+    /// Writes and closes the files on the first host. The storage node is dead, so that their data
+    /// is certainly not sent yet.
     fn close_unsent(&self) {
         self.write_unsent(NAMES.map(|name| self.create(name)));
     }
@@ -120,7 +121,8 @@ impl Hosts {
         });
     }
 
-    /// Waits until the first host has sent or discarded all data, and checks the files. `before` is what the second host has found in them.
+    /// Waits until the first host has sent or discarded all data, and checks the files. `before` is
+    /// what the second host has found in them.
     fn check(&self, before: &str) {
         for name in NAMES.into_iter().filter(|name| *name != "moved") {
             let file = File::open(self.cluster.mount().join(name));
@@ -187,7 +189,8 @@ fn others_wait_for_a_writer_whose_storage_nodes_are_away() {
     hosts.close_unsent();
     let begun = wait::now();
     hosts.use_files(|| {
-        // A listing does not wait for the data, but tar(1) and `find -empty` must not see an empty file.
+        // A listing does not wait for the data, but tar(1) and `find -empty` must not see an empty
+        // file.
         let names = fs::read_dir(lister.path()).expect("it can be listed");
         assert_eq!(names.flatten().count(), NAMES.len() + 1);
         std::thread::scope(|scope| {
@@ -246,7 +249,8 @@ fn the_successor_of_a_writer_that_has_just_returned_replaces_nothing() {
     for name in &names {
         write_synced(open(&hosts.there(name), false), NEW);
     }
-    // The process logs each file whose data it discards. That is made slow, so that it is killed long before the last one.
+    // The process logs each file whose data it discards. That is made slow, so that it is killed
+    // long before the last one.
     let log = hosts.cluster.dir().join("logs/mount.log");
     let (only, slow) = (
         format!("-P{}", log.display()),
@@ -268,7 +272,8 @@ fn the_successor_of_a_writer_that_has_just_returned_replaces_nothing() {
     }
 }
 
-/// The second host writes a file just before the first one does, which then pauses. The pause ends with `signal`.
+/// The second host writes a file just before the first one does, which then pauses. The pause ends
+/// with `signal`.
 fn pause_after_a_write_of_the_other_host(signal: Signal) {
     let hosts = Hosts::new();
     // A mount with a cache would know the file, and then the first host would get no write lease.
@@ -323,7 +328,8 @@ fn the_successor_of_a_writer_that_was_silent_appends_nothing_twice() {
     assert_eq!(read(&hosts.there("first")), format!("{OLD}123"));
 }
 
-/// The close of another descriptor gives the lease back, and does not wait for this write. So the second host does not wait either.
+/// The close of another descriptor gives the lease back, and does not wait for this write. So the
+/// second host does not wait either.
 #[test]
 fn a_write_during_the_end_of_the_lease_replaces_nothing() {
     let hosts = Hosts::new();
@@ -361,7 +367,8 @@ fn a_write_during_the_end_of_the_lease_replaces_nothing() {
     assert_eq!(read(&hosts.there("file")), NEW);
 }
 
-/// Changes two files through mappings, waits for a line, and prints the result of msync for each. Then it changes the first one again.
+/// Changes two files through mappings, waits for a line, and prints the result of msync for each.
+/// Then it changes the first one again.
 const MAPPER: &str = r#"
 import mmap, os, sys
 def mapped(name):
@@ -413,7 +420,8 @@ fn old_changes_through_a_mapping_replace_nothing() {
     assert!(mapper.wait().expect("it ends").success());
 }
 
-/// The server cannot ask the first host before the second one writes, because that needs no request.
+/// The server cannot ask the first host before the second one writes, because that needs no
+/// request.
 #[test]
 fn close_waits_if_a_client_without_leases_has_the_file_open() {
     let hosts = Hosts::with_namespace_on_chains();

@@ -1,4 +1,5 @@
-//! What the kernel and the mount check before the servers do, and what the kernel is told if a lookup fails (protocol F5, F6).
+//! What the kernel and the mount check before the servers do, and what the kernel is told if a
+//! lookup fails (protocol F5, F6).
 
 use std::{
     fs::{self, Permissions},
@@ -27,7 +28,8 @@ fn directory(path: &Path, owner: u32, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).expect("root may");
 }
 
-/// Prints one digit for each right to each path, and fails if `test` predicts something else than what happens.
+/// Prints one digit for each right to each path, and fails if `test` predicts something else than
+/// what happens.
 const COMPARE: &str = r#"
     export LC_ALL=C
     compare() {
@@ -121,7 +123,8 @@ fn what_needs_no_server_is_checked_too(own: &Path, top: &Path) {
     }
 }
 
-/// Older kernels drop a name if its lookup fails. An open with O_PATH shows the answer to the lookup, because it needs nothing else.
+/// Older kernels drop a name if its lookup fails. An open with O_PATH shows the answer to the
+/// lookup, because it needs nothing else.
 fn expect_kept_and_refused(path: &Path, inode: u64) {
     // The kernel may use the name of a directory for a moment.
     wait::until("the error", Duration::from_secs(30), || {
@@ -166,7 +169,8 @@ fn the_lookup_of_a_name_that_the_kernel_has_fails_only_if_the_name_is_gone() {
     let gone = rustix::fs::open(&job, OFlags::PATH, Mode::empty());
     assert!(gone.is_err());
 
-    // No server answers this mount any more. Unlike an outage, this does not take a minute for each lookup.
+    // No server answers this mount any more. Unlike an outage, this does not take a minute for each
+    // lookup.
     let job = top.join("job");
     assert!(job.join("file").exists());
     admin(&cluster, "access remove gpu-7").expect_ok("access remove");

@@ -103,7 +103,8 @@ fn wait_for_keys(admin: &str) {
     });
 }
 
-/// A new mount without a key prevents the protection until it gets one. Returns the longest round of its user.
+/// A new mount without a key prevents the protection until it gets one. Returns the longest round
+/// of its user.
 fn protect_and_open(cluster: &Cluster, admin: &str, keyless: &str, round: u32) -> Duration {
     let name = format!("gpu-{round}");
     let mount = Mount::new(cluster, &name, keyless);

@@ -1,4 +1,5 @@
-//! A quota counts the data that is in its directory, and nothing else (protocol QU1, QU3, QU5, DU14).
+//! A quota counts the data that is in its directory, and nothing else
+//! (protocol QU1, QU3, QU5, DU14).
 
 use std::{
     fs::{self, File},
@@ -144,7 +145,8 @@ fn open_files_give_back_their_spare_bytes_before_another_mount_gets_edquot() {
 fn a_removed_file_that_was_closed_does_not_count() {
     let (cluster, team) = add_team(Cluster::with_local_namespace(&["--storage", "1"]));
     set_quota(&cluster);
-    // Its close ends in the background when the chains have the data, which takes as long as the storage node is stopped.
+    // Its close ends in the background when the chains have the data, which takes as long as the
+    // storage node is stopped.
     let mut next = File::create(team.join("next")).expect("a file fits");
     let mut old = File::create(team.join("old")).expect("a file fits");
     old.write_all(&vec![7; 6 << 20]).expect("6 MiB fit");

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tests::{cluster::Cluster, run, second_mount::SecondMount, wait};
 
-/// Four ranks publish the same file by a rename, as those that share a cache of compiled kernels do. Four others only read it.
+/// Four ranks publish the same file by a rename, as those that share a cache of compiled kernels
+/// do. Four others only read it.
 const PUBLISHED: &str = r"
 import fcntl, multiprocessing, os, sys, time
 multiprocessing.set_start_method('fork')
@@ -36,7 +37,8 @@ ranks = [multiprocessing.Process(target=work, args=(rank,)) for rank in range(RA
 assert [rank.exitcode for rank in ranks] == [0] * RANKS
 ";
 
-/// A file is open on one host. The other one removes so many of its neighbours that the lease on them ends, and then the file.
+/// A file is open on one host. The other one removes so many of its neighbours that the lease on
+/// them ends, and then the file.
 const AMONG_MANY: &str = r"
 import fcntl, os, sys
 here, there = sys.argv[1:]
@@ -56,7 +58,8 @@ for attempt in range(3):
         os.close(file)
 ";
 
-/// One host appends to a file that programs on the other one have open. There, a read right after an open finds all of it.
+/// One host appends to a file that programs on the other one have open. There, a read right after
+/// an open finds all of it.
 const EXTENDED: &str = r"
 import os, sys, threading
 here, there = (os.path.join(mount, 'extended') for mount in sys.argv[1:])

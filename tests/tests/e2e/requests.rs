@@ -1,4 +1,5 @@
-//! Which requests a mount sends to servers for each operation. `docs/internals/design/client-io.md` has them as a table.
+//! Which requests a mount sends to servers for each operation. `docs/internals/design/client-io.md`
+//! has them as a table.
 
 use std::{
     fs::{self, File},

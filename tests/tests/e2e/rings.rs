@@ -1,4 +1,5 @@
-//! Rings: reads and writes past the kernel, through the memory that a program shares with the mount.
+//! Rings: reads and writes past the kernel, through the memory that a program shares with the
+//! mount.
 
 mod budgets;
 mod death;

@@ -1,4 +1,5 @@
-//! Settings reach the servers through the managers, and the reports of servers reach operators (protocol OP24, OP29).
+//! Settings reach the servers through the managers, and the reports of servers reach operators
+//! (protocol OP24, OP29).
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Programs on two hosts use the same files. Each sees what the other has written, and neither overwrites the other's data.
+//! Programs on two hosts use the same files. Each sees what the other has written, and neither
+//! overwrites the other's data.
 
 use std::{
     fs::{self, File},
@@ -14,17 +15,19 @@ use tests::{cluster::Cluster, run, second_mount::SecondMount, wait};
 
 /// The smallest possible value, so that the files have several chunks.
 const CHUNK_SIZE: &str = "64KiB";
-/// How far a reader on another mount may be behind the writer of a log. May be lowered: the writer reports the length every
-/// second, and the kernel of the reader caches it for another second.
+/// How far a reader on another mount may be behind the writer of a log. May be lowered: the writer
+/// reports the length every second, and the kernel of the reader caches it for another second.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(5);
 
-/// What host `writer` (0 or 1) writes in a round at an offset: never zero, and different in each round.
+/// What host `writer` (0 or 1) writes in a round at an offset: never zero, and different in each
+/// round.
 fn byte(writer: usize, round: usize, offset: usize) -> u8 {
     u8::try_from(1 + (offset * 7 + round * 31 + writer * 127) % 251).expect("at most 251")
 }
 
-/// Two hosts write alternating parts of the same pages and chunks, without locks and at the same time. Each also reads the
-/// parts of the other between its writes. So its caches contain old data of the other, which it must not write back.
+/// Two hosts write alternating parts of the same pages and chunks, without locks and at the same
+/// time. Each also reads the parts of the other between its writes. So its caches contain old data
+/// of the other, which it must not write back.
 fn interleave(mounts: [&Path; 2], part: usize, parts: usize) {
     const ROUNDS: usize = 3;
     let name = format!("interleaved-{part}");
@@ -70,8 +73,8 @@ fn interleave(mounts: [&Path; 2], part: usize, parts: usize) {
     }
 }
 
-/// A program writes lines and never syncs. A reader on the other host keeps the file open and reads what is new. It must
-/// not see a length before the bytes.
+/// A program writes lines and never syncs. A reader on the other host keeps the file open and reads
+/// what is new. It must not see a length before the bytes.
 fn follow(mounts: [&Path; 2]) {
     const LINES: usize = 200;
     let lines: Vec<String> = (0..LINES)
@@ -116,8 +119,8 @@ fn follow(mounts: [&Path; 2]) {
     assert!(behind <= FOLLOW_LIMIT, "the reader is {behind:?} behind");
 }
 
-/// A program writes a file and renames it, without a sync; in half of the cases the file is still open. The other host
-/// sees the new name, and then immediately the whole content.
+/// A program writes a file and renames it, without a sync; in half of the cases the file is still
+/// open. The other host sees the new name, and then immediately the whole content.
 fn rename(mounts: [&Path; 2]) {
     for number in 0..60 {
         let (here, there) = (mounts[number % 2], mounts[(number + 1) % 2]);
@@ -139,7 +142,8 @@ fn rename(mounts: [&Path; 2]) {
     }
 }
 
-/// Two programs change a file in turns under a lock, and keep it open. Each sees the changes of the other.
+/// Two programs change a file in turns under a lock, and keep it open. Each sees the changes of the
+/// other.
 fn lock(mounts: [&Path; 2]) {
     let name = "locked";
     File::create(mounts[0].join(name)).expect("a file can be made");

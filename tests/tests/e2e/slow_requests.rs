@@ -42,7 +42,8 @@ fn a_slow_write_leads_to_the_node_that_hangs() {
         .map(|target| format!("storage-{}", target.node))
         .collect();
     let hung = &names[2];
-    // The manager is stopped as well: it would soon take the node out of the chain, which ends the wait.
+    // The manager is stopped as well: it would soon take the node out of the chain, which ends the
+    // wait.
     let stopped = ["mgmtd-1", hung];
     signal(&cluster, stopped, "STOP");
     let script = format!("printf after >> {}", file.display());

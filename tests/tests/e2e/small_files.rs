@@ -1,4 +1,5 @@
-//! Budgets of requests for many small files (protocol UN1 to UN3 and LE15), and what becomes of attributes that a mount defers.
+//! Budgets of requests for many small files (protocol UN1 to UN3 and LE15), and what becomes of
+//! attributes that a mount defers.
 
 use std::{
     fs::{self, File, FileTimes, Permissions},
@@ -218,7 +219,8 @@ fn sixteen_mounts_that_create_files_hardly_disturb_each_other() {
                         host.to_string()
                     });
                     fs::create_dir_all(&directory).expect("a directory can be made");
-                    // A busy machine needs longer for as many files as an idle one makes in that time.
+                    // A busy machine needs longer for as many files as an idle one makes in that
+                    // time.
                     for number in (0..).take_while(|number| *number < 1000 || wait::now() < end) {
                         File::create_new(directory.join(format!("{host}-{number}")))
                             .expect("a file can be made");

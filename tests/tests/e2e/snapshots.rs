@@ -86,7 +86,8 @@ pub(super) fn shell(directory: &Path, script: &str) -> String {
         .stdout
 }
 
-/// The lines with a prompt are run. Each other line of such a block must be printed, except for the parts that are `...`.
+/// The lines with a prompt are run. Each other line of such a block must be printed, except for the
+/// parts that are `...`.
 pub(super) fn run_page(cluster: &Cluster, page: &str) {
     let mount = cluster.mount().display().to_string();
     let blocks = Vec::from_iter(

@@ -1,4 +1,5 @@
-//! Fifos, sockets and devices. The cluster stores their names; each client's kernel implements their behaviour.
+//! Fifos, sockets and devices. The cluster stores their names; each client's kernel implements
+//! their behaviour.
 
 use tests::{cluster::Cluster, run};
 

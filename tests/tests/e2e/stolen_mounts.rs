@@ -152,7 +152,8 @@ fn forge_capabilities(
     assert!(is_useless(mine, Some(good)));
 }
 
-/// The names of the requests that show or change `file`, which is `name` in `parent`, or the directory itself.
+/// The names of the requests that show or change `file`, which is `name` in `parent`, or the
+/// directory itself.
 fn succeeding(
     attacker: &Attacker,
     who: &Identity,
@@ -220,7 +221,8 @@ fn succeeding(
     done
 }
 
-/// Whether a report changes the length of a file. A session can always end, so the success of the request says nothing.
+/// Whether a report changes the length of a file. A session can always end, so the success of the
+/// request says nothing.
 fn closes_with(
     attacker: &Attacker,
     who: &Identity,
@@ -308,7 +310,8 @@ fn a_stolen_mount_cannot_name_its_way_out_of_its_grant() {
     }
 }
 
-/// A head that cannot write an update that it has forwarded leaves its chain. So it must refuse such updates first.
+/// A head that cannot write an update that it has forwarded leaves its chain. So it must refuse
+/// such updates first.
 #[test]
 fn an_invalid_update_takes_no_head_out_of_its_chain() {
     let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);

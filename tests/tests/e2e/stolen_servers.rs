@@ -1,4 +1,5 @@
-//! What the stolen key of a server, or an invitation, can do to other servers (protocol AU4, AU15, AU22).
+//! What the stolen key of a server, or an invitation, can do to other servers
+//! (protocol AU4, AU15, AU22).
 
 use std::time::Duration;
 

@@ -251,7 +251,8 @@ fn clients_that_connect_at_once_after_a_restart_all_get_in() {
     cluster.kill("mgmtd-1");
     cluster.start("mgmtd-1");
     let clients = by_effort::<u64>(100, 600, 10_000);
-    // Real clients have processors of their own. These share one, and could not answer in time if all retried at once.
+    // Real clients have processors of their own. These share one, and could not answer in time if
+    // all retried at once.
     let server = Server {
         pause_ms_max: (4 * clients).max(5000),
         ..Server::of(&cluster)

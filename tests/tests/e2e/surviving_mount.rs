@@ -1,4 +1,5 @@
-//! The process that serves a mount is killed or replaced while programs use the mount. They must not notice it.
+//! The process that serves a mount is killed or replaced while programs use the mount. They must
+//! not notice it.
 
 use std::{
     fs,
@@ -26,7 +27,8 @@ fn start(directory: &Path, seconds: u64) -> Child {
     child.expect("python3 is installed")
 }
 
-/// Replaces the process `count` times with `replace`, and returns how long programs had to wait, shortest first.
+/// Replaces the process `count` times with `replace`, and returns how long programs had to wait,
+/// shortest first.
 fn interrupt(mount: &Path, count: u32, mut replace: impl FnMut(u32)) -> Vec<Duration> {
     let mut random = SmallRng::seed_from_u64(u64::from(count));
     let mut stalls: Vec<_> = (0..count)

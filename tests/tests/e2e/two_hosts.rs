@@ -1,12 +1,13 @@
-//! Programs on two hosts use the same files in ways in which they have lost data on other file systems: mapped files,
-//! locks, lock files, shared logs, and programs that are replaced while they run.
+//! Programs on two hosts use the same files in ways in which they have lost data on other file
+//! systems: mapped files, locks, lock files, shared logs, and programs that are replaced while they
+//! run.
 
 use std::process::Command;
 
 use tests::{cluster::Cluster, run, second_mount::SecondMount};
 
-/// Each host maps an array and writes every second row. Rows begin and end in the middle of pages and of words. Both hosts
-/// have read all rows before, so their pages are old.
+/// Each host maps an array and writes every second row. Rows begin and end in the middle of pages
+/// and of words. Both hosts have read all rows before, so their pages are old.
 const ROWS: &str = r"
 import mmap, os, subprocess, sys
 ROWS, LENGTH = 400, 1001
@@ -35,7 +36,8 @@ for path in paths:
     assert not wrong, (len(wrong), wrong[:5])
 ";
 
-/// A host has the last page of a file in a mapping and changes its beginning. Meanwhile the other one appends to the file.
+/// A host has the last page of a file in a mapping and changes its beginning. Meanwhile the other
+/// one appends to the file.
 const APPENDED_TO_A_MAPPING: &str = r"
 import mmap, os, sys
 first, second = (os.path.join(mount, 'growing') for mount in sys.argv[1:3])
@@ -73,8 +75,8 @@ count, = struct.unpack('<Q', open(paths[1], 'rb').read(8))
 assert count == 2 * STEPS, count
 ";
 
-/// Jobs lock a file, check that its name still leads to it, and remove it when they are done. Two jobs must never be inside
-/// at the same time.
+/// Jobs lock a file, check that its name still leads to it, and remove it when they are done. Two
+/// jobs must never be inside at the same time.
 const LOCK_FILES: &str = r"
 import errno, fcntl, os, subprocess, sys, tempfile, time
 ROUNDS = 25

@@ -1,4 +1,5 @@
-//! What the end of a mount, and the options of a mount, promise about data that programs have written (protocol B1, DU11, DU12).
+//! What the end of a mount, and the options of a mount, promise about data that programs have
+//! written (protocol B1, DU11, DU12).
 
 use std::{
     fs::{self, File},
@@ -131,7 +132,8 @@ fn the_serving_process_writes_its_data_and_mappings_if_its_holder_is_killed() {
     }
 }
 
-/// Mounts in the foreground, in a process group of its own. `wrapper` is the program that starts the mount.
+/// Mounts in the foreground, in a process group of its own. `wrapper` is the program that starts
+/// the mount.
 fn in_foreground(cluster: &Cluster, wrapper: &str, name: &str) -> (Child, PathBuf) {
     let dir = cluster.local(name);
     fs::create_dir_all(&dir).expect("a directory can be made");
@@ -224,7 +226,8 @@ fn umount_writes_the_data_and_does_not_wait_for_a_bind_mount() {
     expect_whole(&cluster.mount().join("result"));
 }
 
-/// Writes a file whose data the storage node refuses, and ignores the result of the close. Then writes another one, and removes it.
+/// Writes a file whose data the storage node refuses, and ignores the result of the close. Then
+/// writes another one, and removes it.
 fn lose_data(cluster: &Cluster, key: &str, dir: &Path) {
     let names = ["kept", "removed"].map(|name| dir.join(format!("{name}-{key}")));
     let files = names.each_ref().map(|name| {
@@ -239,7 +242,8 @@ fn lose_data(cluster: &Cluster, key: &str, dir: &Path) {
     )
     .expect_ok("change");
     for (mut file, name) in files.into_iter().zip(["kept", "removed"]) {
-        // A close of another descriptor waits for the data. It does not count as a report, because programs ignore its result.
+        // A close of another descriptor waits for the data. It does not count as a report, because
+        // programs ignore its result.
         wait::until("the capability to end", LIMIT, || {
             let _refused = file.write_all(b"data").is_err();
             drop(file.try_clone());
@@ -274,7 +278,8 @@ fn umount_fails_and_names_the_files_that_it_could_not_write() {
     ended.expect_error(1, &["is unmounted", "may be lost", "have died"]);
 }
 
-/// A removed key stands for storage nodes that are away: the mount keeps the data in both cases, but does not wait a minute in this one.
+/// A removed key stands for storage nodes that are away: the mount keeps the data in both cases,
+/// but does not wait a minute in this one.
 #[test]
 fn a_mount_that_still_has_data_stays_mounted() {
     let cluster = Cluster::up(&ONE_NODE);
@@ -291,7 +296,8 @@ fn a_mount_that_still_has_data_stays_mounted() {
     ended.expect_error(1, &["stays mounted", "result", "--lazy"]);
 }
 
-/// The options of a mount, the flags of open(2), and whether the promise is about the close. Otherwise it is about the write.
+/// The options of a mount, the flags of open(2), and whether the promise is about the close.
+/// Otherwise it is about the write.
 const PROMISES: [(&str, OFlags, bool); 8] = [
     ("sync_on_close", OFlags::empty(), true),
     ("cache=0", OFlags::empty(), true),
@@ -329,7 +335,8 @@ fn what_options_and_flags_promise_survives_a_kill_of_both_processes() {
             }
         });
     });
-    // At the same time, because each reader may have to wait until the write lease of a dead host ends.
+    // At the same time, because each reader may have to wait until the write lease of a dead host
+    // ends.
     thread::scope(|scope| {
         for index in 0..PROMISES.len() {
             let path = cluster.mount().join(format!("{index}/result"));

@@ -1,4 +1,5 @@
-//! Operators can find out which program causes the load, and what fills a directory (protocol OP31).
+//! Operators can find out which program causes the load, and what fills a directory
+//! (protocol OP31).
 
 use std::{fs, os::unix::fs::chown, process::Command, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Metadata that backups and copies preserve besides the content: extended attributes, including ACLs, which also
-//! control access.
+//! Metadata that backups and copies preserve besides the content: extended attributes, including
+//! ACLs, which also control access.
 
 use tests::{cluster::Cluster, run};
 

@@ -10,8 +10,8 @@ use tests::{binary, run};
 
 use super::files;
 
-/// For each crate, the crates of this workspace that it may use. All crates may use `types` and `common`, except these
-/// two themselves.
+/// For each crate, the crates of this workspace that it may use. All crates may use `types` and
+/// `common`, except these two themselves.
 const ALLOWED: [(&str, &[&str]); 36] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
@@ -112,7 +112,8 @@ const ALLOWED: [(&str, &[&str]); 36] = [
             "fuse-session",
         ],
     ),
-    // The library for C programs. It is loaded into programs of other people, so it uses as few crates as possible.
+    // The library for C programs. It is loaded into programs of other people, so it uses as few
+    // crates as possible.
     ("capi", &["ring"]),
     // The compiled module of the Python wheel.
     (

@@ -69,7 +69,8 @@ fn links(text: &str) -> Vec<String> {
     found
 }
 
-/// Comments and documents cite the rules of docs/internals/protocol in the form "protocol N2, N3 and L5".
+/// Comments and documents cite the rules of docs/internals/protocol in the form
+/// "protocol N2, N3 and L5".
 #[test]
 fn every_cited_rule_of_the_protocol_exists() {
     let documents = documents();

@@ -1,10 +1,12 @@
 //! The rules of plain English (CONTRIBUTING.md) that a program can check.
 //!
-//! A process, request or task is "it". Words such as `he` or `whoever` make a reader guess which one is meant.
+//! A process, request or task is "it". Words such as `he` or `whoever` make a reader guess which
+//! one is meant.
 
 use super::files::{self, TextFile};
 
-/// Words for people. In comments and documents of this project they nearly always stand for a program.
+/// Words for people. In comments and documents of this project they nearly always stand for a
+/// program.
 const WORDS_FOR_PEOPLE: [&str; 14] = [
     "he",
     "him",
@@ -22,8 +24,8 @@ const WORDS_FOR_PEOPLE: [&str; 14] = [
     "someone",
 ];
 
-/// The part of a line that the rules apply to: text of documents, and comments of sources. Names of code, which are in
-/// backquotes, are left out.
+/// The part of a line that the rules apply to: text of documents, and comments of sources. Names of
+/// code, which are in backquotes, are left out.
 fn prose(file: &TextFile, line: &str) -> String {
     let marker = match file
         .path

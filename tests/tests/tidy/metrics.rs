@@ -1,4 +1,5 @@
-//! The reference of the metrics is made of the constants in the files `metrics.rs`. `UPDATE_EXPECT=1` writes it.
+//! The reference of the metrics is made of the constants in the files `metrics.rs`.
+//! `UPDATE_EXPECT=1` writes it.
 
 use super::files::{self, TextFile};
 

@@ -1,6 +1,8 @@
-//! Sibling modules must not import each other in a circle: shared state is below the modules that use it.
+//! Sibling modules must not import each other in a circle: shared state is below the modules that
+//! use it.
 //!
-//! Only siblings are compared. A module and its parent may use each other, because this is how Rust splits a long file.
+//! Only siblings are compared. A module and its parent may use each other, because this is how Rust
+//! splits a long file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +51,8 @@ fn crates() -> BTreeMap<String, Modules> {
     crates
 }
 
-/// Reads the paths that start with `crate`, `self` or `super`, including those in the braces of a `use`.
+/// Reads the paths that start with `crate`, `self` or `super`, including those in the braces of a
+/// `use`.
 struct Paths<'a> {
     rest: &'a str,
     found: Vec<Vec<String>>,

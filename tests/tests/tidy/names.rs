@@ -2,8 +2,8 @@
 
 use super::files::{self, TextFile};
 
-/// For some words that the glossary does not allow: what to use instead. The same word in comments is not checked,
-/// because it often has its usual meaning there.
+/// For some words that the glossary does not allow: what to use instead. The same word in comments
+/// is not checked, because it often has its usual meaning there.
 const REPLACED: [(&str, &str); 8] = [
     ("company", "batch"),
     ("gate", "permit, limit or lock"),
@@ -18,7 +18,8 @@ const REPLACED: [(&str, &str); 8] = [
 /// What precedes the name of a type.
 const TYPE_KEYWORDS: [&str; 4] = ["struct", "enum", "trait", "type"];
 
-/// The lower-case words of a name such as `ReadPiece`, `read_pieces` or `READ_PIECE`, in the singular.
+/// The lower-case words of a name such as `ReadPiece`, `read_pieces` or `READ_PIECE`, in the
+/// singular.
 fn words(name: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut after_lower = false;
@@ -127,7 +128,8 @@ fn such_names_are_found() {
     assert_eq!(offences(&format!("a/{word}s/c.rs"), ""), 1);
 }
 
-/// The functions of a source, each with its name and the rest of its signature in one line. Tests are left out.
+/// The functions of a source, each with its name and the rest of its signature in one line. Tests
+/// are left out.
 fn signatures(text: &str) -> impl Iterator<Item = (&str, String)> {
     text.match_indices("fn ").filter_map(|(at, _)| {
         let mut before = text[..at].rsplit('\n');
@@ -198,7 +200,8 @@ fn such_functions_are_found() {
 /// See `meta/src/ops/naming.rs` and `resizing.rs`.
 #[test]
 fn one_function_gives_a_name_and_one_stores_a_length() {
-    // The others remove names of closed directories, or add names that count for nothing yet and that no client can know.
+    // The others remove names of closed directories, or add names that count for nothing yet and
+    // that no client can know.
     let rules: [(_, &[_]); 6] = [
         (
             "dentry::set(",

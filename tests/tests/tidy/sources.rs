@@ -36,6 +36,8 @@ const UNSAFE_ALLOWED: [&str; 21] = [
 ];
 /// The only directory that may use openraft: its types must not be used in the manager's logic.
 const OPENRAFT_ALLOWED: &str = "mgmtd/src/raft";
+/// The width in rustfmt.toml. rustfmt does not wrap comments.
+const COLUMNS_MAX: usize = 100;
 
 fn sources() -> Vec<TextFile> {
     files::with_extensions(&["rs"])
@@ -71,6 +73,27 @@ fn sources_are_ascii() {
         }
     }
     files::expect_none("lines that are not ASCII", &offences);
+}
+
+#[test]
+fn comments_are_wrapped() {
+    let mut offences = Vec::new();
+    for source in sources() {
+        let mut in_code = false;
+        for (number, line) in source.text.lines().enumerate() {
+            let Some(comment) = line.trim_start().strip_prefix("//") else {
+                continue;
+            };
+            let text = comment.trim_start_matches(['/', '!', ' ']);
+            in_code ^= text.starts_with("```");
+            // Code, tables and single words cannot be wrapped.
+            let is_fixed = in_code || text.starts_with('|') || !text.contains(' ');
+            if !is_fixed && line.len() > COLUMNS_MAX {
+                offences.push(format!("{}:{}", source.name(), number + 1));
+            }
+        }
+    }
+    files::expect_none("comments that are wider than the code", &offences);
 }
 
 #[test]

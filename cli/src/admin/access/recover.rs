@@ -1,4 +1,5 @@
-//! `penstock admin access recover`: makes a key for an operator, with the key of a manager as the authority.
+//! `penstock admin access recover`: makes a key for an operator, with the key of a manager as the
+//! authority.
 
 use anyhow::{Context as _, bail};
 use common::{config, env::Env};

@@ -1,4 +1,5 @@
-//! Makes the rest of the directory of a restored metadata server: its configuration, and a new key for its old id.
+//! Makes the rest of the directory of a restored metadata server: its configuration, and a new key
+//! for its old id.
 
 use std::{
     fs,
@@ -24,7 +25,8 @@ use crate::{admin::policy::listed, cluster::Cluster, error::Usage, join};
 /// How long the servers may take to confirm that the old key is removed.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(15);
 
-/// What may be in the directory. The restore looks into `data` itself, which an interrupted one has left.
+/// What may be in the directory. The restore looks into `data` itself, which an interrupted one has
+/// left.
 const OWN_NAMES: [&str; 2] = ["lost+found", "data"];
 
 /// What a restore makes.

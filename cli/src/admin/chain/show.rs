@@ -36,7 +36,8 @@ struct TargetView {
     local_state: Option<LocalState>,
     /// The node that would resync the target cannot reach it, so the target must stay offline.
     cut_off: bool,
-    /// Set while the target is being resynced, if the node that sends the chunks has reported its progress.
+    /// Set while the target is being resynced, if the node that sends the chunks has reported its
+    /// progress.
     resync: Option<ResyncView>,
 }
 

@@ -1,4 +1,5 @@
-//! Reads the lists of chunks of all serving replicas, and compares them with each other and with the files (protocol CK2).
+//! Reads the lists of chunks of all serving replicas, and compares them with each other and with
+//! the files (protocol CK2).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,8 @@ const CONCURRENCY: usize = 8;
 const PAGE: u32 = 1024;
 /// How long a node may take for one page.
 const PAGE_LIMIT: Duration = Duration::from_secs(20);
-/// A chain counts as unchecked when it has failed for this long. That is longer than it takes to replace a dead replica.
+/// A chain counts as unchecked when it has failed for this long. That is longer than it takes to
+/// replace a dead replica.
 const PATIENCE: Duration = Duration::from_secs(8);
 /// The time between two lines about the progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);

@@ -1,4 +1,5 @@
-//! Takes a second look at each suspect, so that the work of programs is never mistaken for damage (protocol CK4).
+//! Takes a second look at each suspect, so that the work of programs is never mistaken for damage
+//! (protocol CK4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,7 +102,8 @@ pub(super) async fn check(
     Ok(report)
 }
 
-/// A chunk has the id of its layer. Its finding gets a file with that layer instead, if possible a present one.
+/// A chunk has the id of its layer. Its finding gets a file with that layer instead, if possible a
+/// present one.
 fn name_files(layered: &BTreeMap<ReferenceHolder, Layered>, report: &mut Report) {
     let is_of_chunk =
         |it: &&mut Problem| matches!(it.kind, Kind::DamagedChunk | Kind::ReplicasDiffer);
@@ -167,7 +169,8 @@ async fn inspect(client: &Client, inode: InodeId) -> Result<Option<FileState>, S
     ask::<InspectFile>(client, &InodeRequest { inode }).await
 }
 
-/// The violated invariants that both scans have found. Without snapshots, only those of inodes that have not changed since the first began.
+/// The violated invariants that both scans have found. Without snapshots, only those of inodes that
+/// have not changed since the first began.
 async fn of_namespace(
     client: &Client,
     first: &Scan,
@@ -417,7 +420,8 @@ async fn of_chunks(chains: Chains<'_>, found: &Found, report: &mut Report) {
     }
 }
 
-/// Replicas are asked one after the other, so they differ only if none of them changes between two looks.
+/// Replicas are asked one after the other, so they differ only if none of them changes between two
+/// looks.
 async fn of_replicas(
     chains: Chains<'_>,
     chain: ChainId,
@@ -450,8 +454,8 @@ async fn of_replicas(
     )))
 }
 
-/// Chunks are written after their inode is stored, and removed before its entry in the garbage queue. So those that are there before and
-/// after a scan that has neither belong to no file.
+/// Chunks are written after their inode is stored, and removed before its entry in the garbage
+/// queue. So those that are there before and after a scan that has neither belong to no file.
 async fn of_unknown(client: &Client, found: &Found, second: &Scan, report: &mut Report) {
     let unknown = found
         .unknown
@@ -479,7 +483,8 @@ async fn of_unknown(client: &Client, found: &Found, second: &Scan, report: &mut 
     }
 }
 
-/// The targets that disks have before and after the managers have said that they know no such target.
+/// The targets that disks have before and after the managers have said that they know no such
+/// target.
 async fn of_targets(cluster: &Cluster) -> anyhow::Result<Vec<Problem>> {
     let (map, mut problems) = (cluster.routing().await?, Vec::new());
     for node in map
@@ -487,7 +492,8 @@ async fn of_targets(cluster: &Cluster) -> anyhow::Result<Vec<Problem>> {
         .values()
         .filter(|it| it.kind == NodeKind::Storage && it.status == NodeStatus::Alive)
     {
-        // The chains of a node that does not answer are reported as unchecked, or continue without it.
+        // The chains of a node that does not answer are reported as unchecked, or continue without
+        // it.
         let listed = async || {
             cluster
                 .ask_node::<ListTargets>(node, &(), ANSWER_LIMIT)

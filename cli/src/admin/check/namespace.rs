@@ -114,7 +114,8 @@ impl Scan {
             names.read(key, value);
             match record::read(key, value) {
                 Ok(Record::Garbage(entry)) => drop(scan.garbage.insert(entry.inode)),
-                // A layer can move from one record to another meanwhile, but its references lie side by side.
+                // A layer can move from one record to another meanwhile, but its references lie
+                // side by side.
                 Ok(Record::LayerReference(layer, _)) => drop(scan.garbage.insert(layer)),
                 // So can an ordinary file, between the trash and the namespace.
                 Ok(Record::Inode(inode)) if !scan.files.contains_key(&inode.id) => {

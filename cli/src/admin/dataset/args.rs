@@ -28,7 +28,8 @@ Examples:
         /// The data set, or a file or directory in it.
         path: String,
     },
-    /// Remove the data of files from the disks. The files stay, and are fetched again when a program reads them.
+    /// Remove the data of files from the disks. The files stay, and are fetched again when a
+    /// program reads them.
     Evict {
         /// The data set, or a file or directory in it.
         path: String,
@@ -80,12 +81,14 @@ Examples:
     },
     /// List the directories that are uploaded.
     Uploads,
-    /// Wait until everything below a path is in the bucket. Any key that may list the files will do.
+    /// Wait until everything below a path is in the bucket. Any key that may list the files will
+    /// do.
     Wait {
         /// A path in a directory that is uploaded.
         path: String,
     },
-    /// Remove the files of a data set. The objects in the bucket stay, and so do files that users have created there.
+    /// Remove the files of a data set. The objects in the bucket stay, and so do files that users
+    /// have created there.
     Remove {
         /// The data set.
         path: String,
@@ -113,7 +116,8 @@ Examples:
 pub(crate) struct DatasetAddArgs {
     /// The bucket, or a prefix in it: s3://BUCKET/PREFIX.
     pub(crate) source: String,
-    /// The new directory, starting at the root of the file system. Missing directories above it are created.
+    /// The new directory, starting at the root of the file system. Missing directories above it are
+    /// created.
     pub(crate) path: String,
     /// The owner of all files: USER or USER:GROUP, by name or number.
     #[arg(long, value_name = "USER:GROUP", default_value = "0:0")]
@@ -136,10 +140,12 @@ pub(crate) struct DatasetAddArgs {
     /// Remove the data from the disks only if ordinary files need the space.
     #[arg(long)]
     pub(crate) keep: bool,
-    /// Fetch files in advance, up to this multiple of what programs need. 1 fetches nothing in advance.
+    /// Fetch files in advance, up to this multiple of what programs need. 1 fetches nothing in
+    /// advance.
     #[arg(long, value_name = "MULTIPLE", default_value_t = PREFETCH_USUAL, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) prefetch: u32,
-    /// Also upload what programs write in the directory, to the same prefix. Removing a file then removes its object.
+    /// Also upload what programs write in the directory, to the same prefix. Removing a file then
+    /// removes its object.
     #[arg(long)]
     pub(crate) upload: bool,
     /// Add the data set although the prefix has no objects yet.

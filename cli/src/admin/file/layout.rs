@@ -1,4 +1,5 @@
-//! `penstock admin file show` and `set-layout`: the chains of a file, and the layout of new files in a directory.
+//! `penstock admin file show` and `set-layout`: the chains of a file, and the layout of new files
+//! in a directory.
 
 use anyhow::{Context as _, bail};
 use client::Client;

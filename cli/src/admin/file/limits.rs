@@ -1,4 +1,5 @@
-//! `penstock admin quota`, and the verbs of `penstock admin file` for cache directories (protocol QU1 to QU4, TR6).
+//! `penstock admin quota`, and the verbs of `penstock admin file` for cache directories
+//! (protocol QU1 to QU4, TR6).
 
 use std::time::Duration;
 
@@ -92,7 +93,8 @@ pub(crate) struct SetCacheArgs {
     /// Allow a directory that is not empty. The files that are in it now can be removed too.
     #[arg(long)]
     pub(crate) include_existing: bool,
-    /// Make it an ordinary directory again. Inside of another cache, this needs --include-existing, because that cache gets its files.
+    /// Make it an ordinary directory again. Inside of another cache, this needs --include-existing,
+    /// because that cache gets its files.
     #[arg(long, conflicts_with_all = ["max_bytes", "max_age"])]
     pub(crate) off: bool,
 }

@@ -1,4 +1,5 @@
-//! `penstock admin file lost` and `accept-loss`: files that a restore or a check has found to lack chunks.
+//! `penstock admin file lost` and `accept-loss`: files that a restore or a check has found to lack
+//! chunks.
 
 use anyhow::Context as _;
 use client::Client;

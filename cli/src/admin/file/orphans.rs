@@ -21,14 +21,16 @@ use crate::out;
 /// The maximum number of concurrent requests.
 const CONCURRENCY: usize = 64;
 
-/// The files that the chains have chunks of. A file is counted once on each chain. The JSON form is a stable interface.
+/// The files that the chains have chunks of. A file is counted once on each chain. The JSON form is
+/// a stable interface.
 #[derive(Debug, Default, Serialize)]
 struct StoredFiles {
     chains: usize,
     files: u64,
     /// Files that were unlinked but are still open.
     unlinked: u64,
-    /// Files without an inode: they were removed a moment ago, or the metadata server does not know them.
+    /// Files without an inode: they were removed a moment ago, or the metadata server does not know
+    /// them.
     unknown: u64,
     /// The unknown files, each listed once. Only with `--list`.
     #[serde(skip_serializing_if = "Option::is_none")]

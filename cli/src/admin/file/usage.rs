@@ -1,4 +1,5 @@
-//! `penstock admin file usage`: what fills a directory. A metadata server reads the names, so no mount and no request for each file is needed.
+//! `penstock admin file usage`: what fills a directory. A metadata server reads the names, so no
+//! mount and no request for each file is needed.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 

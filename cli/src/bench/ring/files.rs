@@ -1,4 +1,5 @@
-//! Small files that are opened, read and closed one after the other, through a ring and through the kernel.
+//! Small files that are opened, read and closed one after the other, through a ring and through the
+//! kernel.
 
 use std::{
     fs::{self, File},

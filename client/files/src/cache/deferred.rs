@@ -1,7 +1,9 @@
-//! Changes of times, mode and owner that go with the next report of a file under a write lease (protocol LE15). Pure.
+//! Changes of times, mode and owner that go with the next report of a file under a write lease
+//! (protocol LE15). Pure.
 //!
-//! Programs like `tar` set them on each file that they create. A change is deferred only if the metadata server certainly allows it, and if
-//! its loss would give no right to another user than its author.
+//! Programs like `tar` set them on each file that they create. A change is deferred only if the
+//! metadata server certainly allows it, and if its loss would give no right to another user than
+//! its author.
 
 use serde::{Deserialize, Serialize};
 use types::{
@@ -19,7 +21,8 @@ pub(crate) struct Deferred {
     pub(crate) attributes: DeferredAttributes,
 }
 
-/// Adds a change of `user` to the `earlier` ones. `shown` has those. Returns `None` if the metadata server has to make it.
+/// Adds a change of `user` to the `earlier` ones. `shown` has those. Returns `None` if the metadata
+/// server has to make it.
 pub(crate) fn add(
     earlier: Option<DeferredAttributes>,
     shown: &Inode,

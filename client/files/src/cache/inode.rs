@@ -1,6 +1,8 @@
-//! What a client knows of one inode: its attributes, and for an open file the writes that are not reported and the write lease.
+//! What a client knows of one inode: its attributes, and for an open file the writes that are not
+//! reported and the write lease.
 //!
-//! This is the only copy of the attributes in a client. The module is pure: it has no lock, atomic, clock or I/O.
+//! This is the only copy of the attributes in a client. The module is pure: it has no lock, atomic,
+//! clock or I/O.
 //!
 //! | event | attributes | unreported writes | write lease |
 //! | --- | --- | --- | --- |
@@ -15,7 +17,8 @@
 //! | the server has ended the session (`lease_returned`) | | | `Returned` |
 //! | close ends (`closed`, `take_returned_lease`) | as for a reply | those before it end, if the report was accepted | `None` |
 //!
-//! After each event, `draft` says what has to be reported, and `unreported` what the next process of a mount has to know.
+//! After each event, `draft` says what has to be reported, and `unreported` what the next process
+//! of a mount has to know.
 
 mod queries;
 
@@ -50,8 +53,9 @@ impl Attributes {
     }
 }
 
-/// Identifies a version of a file's content, and rises with each change that the metadata server knows of. The time is the inode's change
-/// time, because programs set the modification time back (`rsync --inplace -t`).
+/// Identifies a version of a file's content, and rises with each change that the metadata server
+/// knows of. The time is the inode's change time, because programs set the modification time back
+/// (`rsync --inplace -t`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContentStamp {
     truncate_version: TruncateVersion,
@@ -74,7 +78,8 @@ impl ContentStamp {
     }
 }
 
-/// Identifies the content of a file during one write lease. Only writes and truncates of this client change it.
+/// Identifies the content of a file during one write lease. Only writes and truncates of this
+/// client change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeasedContent(SessionId, Instant, TruncateVersion, u64);
 
@@ -86,8 +91,8 @@ impl LeasedContent {
     }
 }
 
-/// Changes with the content of a file: after each write that the chains have acknowledged to this client, and when the metadata server
-/// tells of a change.
+/// Changes with the content of a file: after each write that the chains have acknowledged to this
+/// client, and when the metadata server tells of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContentVersion(TruncateVersion, u64, ContentStamp);
 
@@ -97,7 +102,8 @@ enum WriteLease {
     #[default]
     None,
     Held(Lease),
-    /// Its session is being closed. Until another client changes the file, which this client is told first, the attributes here are right.
+    /// Its session is being closed. Until another client changes the file, which this client is
+    /// told first, the attributes here are right.
     Returning(Lease),
     /// The server has ended the session.
     Returned(Lease),
@@ -168,7 +174,8 @@ impl Draft {
         }
     }
 
-    /// Whether the metadata server has not applied the report, although it has answered with these attributes.
+    /// Whether the metadata server has not applied the report, although it has answered with these
+    /// attributes.
     pub(crate) fn is_missing_in(&self, inode: &Inode) -> bool {
         inode.truncate_version() == self.report.truncate_version && inode.length() < self.report.end
     }
@@ -205,19 +212,24 @@ pub(crate) struct InodeState {
     /// Like `end`, but without writes that a truncate by another client may have cut. This is what
     /// is reported.
     sure_end: u64,
-    /// A write has failed, or a truncate by another client may have cut writes. So only the chains know the length.
+    /// A write has failed, or a truncate by another client may have cut writes. So only the chains
+    /// know the length.
     is_unsure: bool,
-    /// Writes have left holes or filled some since the last report that was accepted, and since the file was opened.
+    /// Writes have left holes or filled some since the last report that was accepted, and since the
+    /// file was opened.
     has_holes: bool,
     had_holes: bool,
-    /// A truncate failed here and may still happen. The number counts failed attempts to complete it.
+    /// A truncate failed here and may still happen. The number counts failed attempts to complete
+    /// it.
     unended_truncate: Option<u32>,
     lease: WriteLease,
-    /// The sessions with which the server has given a write lease. They count there until they end or are given back, also in later terms.
+    /// The sessions with which the server has given a write lease. They count there until they end
+    /// or are given back, also in later terms.
     leased_sessions: Vec<SessionId>,
     /// The truncate version and the length that the metadata server has on stable storage.
     durable: Option<(TruncateVersion, u64)>,
-    /// The modification time for the next report, and how often it was set. `Before` if nothing was written since the last one.
+    /// The modification time for the next report, and how often it was set. `Before` if nothing was
+    /// written since the last one.
     modified: Modified,
     modifications: u64,
     deferred: Option<Deferred>,
@@ -294,13 +306,15 @@ impl InodeState {
             self.sure_end = 0;
             self.is_unsure |= self.has_unreported();
         } else if truncate_version == self.truncate_version {
-            // At an equal truncate version a length never shrinks (protocol L3): a shorter one is older.
+            // At an equal truncate version a length never shrinks (protocol L3): a shorter one is
+            // older.
             self.length = self.length.max(inode.length());
         }
     }
 
-    /// Takes the stack of a reply also if it has a lower version, because a file can become ordinary again. `before` was known
-    /// when the request was sent. If another one has arrived since, the reply may be older.
+    /// Takes the stack of a reply also if it has a lower version, because a file can become
+    /// ordinary again. `before` was known when the request was sent. If another one has arrived
+    /// since, the reply may be older.
     pub(crate) fn correct_layers(&mut self, before: Option<&Arc<Layers>>, inode: &Inode) {
         if self
             .layers
@@ -312,7 +326,8 @@ impl InodeState {
         }
     }
 
-    /// The chains have acknowledged a write up to `end`. It began when the file had the truncate version `began`.
+    /// The chains have acknowledged a write up to `end`. It began when the file had the truncate
+    /// version `began`.
     pub(crate) fn wrote(&mut self, end: u64, began: TruncateVersion) {
         self.end = self.end.max(end);
         if began == self.truncate_version {
@@ -330,8 +345,9 @@ impl InodeState {
         self.written += 1;
     }
 
-    /// A write has failed, maybe in part, or the previous process has appended to the file. The next report makes the metadata
-    /// server ask the chains for the length, so that no bytes lie behind the end (protocol DU13).
+    /// A write has failed, maybe in part, or the previous process has appended to the file. The
+    /// next report makes the metadata server ask the chains for the length, so that no bytes lie
+    /// behind the end (protocol DU13).
     pub(crate) fn doubt_length(&mut self) {
         self.written += 1;
         self.is_unsure = true;
@@ -344,7 +360,8 @@ impl InodeState {
         self.modifications += 1;
     }
 
-    /// Notes the time of a write under the write lease. Programs see it at once, and the next report contains it.
+    /// Notes the time of a write under the write lease. Programs see it at once, and the next
+    /// report contains it.
     pub(crate) fn modified_at(&mut self, now_ns: u64) {
         let mut times = self.attributes.inode.times;
         if let Some(Deferred { attributes, .. }) = &self.deferred {
@@ -353,7 +370,8 @@ impl InodeState {
                 times.ctime_ns.max(attributes.changed_ns),
             );
         }
-        // The clock of the server may be ahead. The number is even, as in the record for the next process.
+        // The clock of the server may be ahead. The number is even, as in the record for the next
+        // process.
         let now_ns = (now_ns.max(times.ctime_ns) | 1).saturating_add(1) & !1;
         // If a program has set a time in the future, the server says what the time is now.
         self.set_modified(if times.mtime_ns <= signed(now_ns) {
@@ -379,8 +397,9 @@ impl InodeState {
         self.cover(draft);
     }
 
-    /// The metadata server has ended a session with this report and returned the inode. While other sessions write, it
-    /// leaves open whether a truncate by another client has cut writes, until a later report.
+    /// The metadata server has ended a session with this report and returned the inode. While other
+    /// sessions write, it leaves open whether a truncate by another client has cut writes, until a
+    /// later report.
     pub(crate) fn closed(&mut self, draft: &Draft, inode: &Inode) {
         self.learn(inode, None);
         let report = draft.report;
@@ -425,8 +444,8 @@ impl InodeState {
         self.learn(inode, None);
     }
 
-    /// A truncate failed for its caller, but the metadata server may have stored the intent. Then it would cut data
-    /// that is written from now on.
+    /// A truncate failed for its caller, but the metadata server may have stored the intent. Then
+    /// it would cut data that is written from now on.
     pub(crate) fn failed_to_truncate(&mut self) {
         self.unended_truncate = Some(self.unended_truncate.map_or(0, |tries| tries + 1));
     }
@@ -444,7 +463,8 @@ impl InodeState {
         if left.truncate_version < self.truncate_version {
             self.sure_end = 0;
         } else if left.truncate_version > self.truncate_version {
-            // The file was cut after it was opened, so the length from then is not a lower bound any more.
+            // The file was cut after it was opened, so the length from then is not a lower bound
+            // any more.
             (self.truncate_version, self.length) = (left.truncate_version, 0);
         }
         self.written += 1;
@@ -471,14 +491,16 @@ impl InodeState {
         self.leased_sessions.push(session);
     }
 
-    /// The write lease ends at once. `given_back` are the sessions for which the server is about to be told.
+    /// The write lease ends at once. `given_back` are the sessions for which the server is about to
+    /// be told.
     pub(crate) fn end_lease(&mut self, given_back: &[SessionId]) {
         self.lease = WriteLease::None;
         (self.leased_sessions).retain(|leased| !given_back.contains(leased));
     }
 
-    /// A session for writing is about to end. The program has closed it at `closed`. The write lease may belong to it, also if this client
-    /// has noted another session: the replies to two opens may have arrived in another order.
+    /// A session for writing is about to end. The program has closed it at `closed`. The write
+    /// lease may belong to it, also if this client has noted another session: the replies to two
+    /// opens may have arrived in another order.
     pub(crate) fn return_lease(&mut self, closed: Instant) {
         if let WriteLease::Held(lease) = self.lease
             && lease.since.asked <= closed
@@ -494,7 +516,8 @@ impl InodeState {
         }
     }
 
-    /// A close has ended. Returns the content at the start of the lease, if that was valid until now.
+    /// A close has ended. Returns the content at the start of the lease, if that was valid until
+    /// now.
     pub(crate) fn take_returned_lease(&mut self, is_valid: LeaseCheck<'_>) -> Option<ContentStamp> {
         let (WriteLease::Returning(lease) | WriteLease::Returned(lease)) = self.lease else {
             return None;

@@ -1,4 +1,5 @@
-//! What the names in directories lead to. With leases, the kernel asks for each name of a path again and again, and gets its answers from here.
+//! What the names in directories lead to. With leases, the kernel asks for each name of a path
+//! again and again, and gets its answers from here.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -17,16 +18,16 @@ use types::{
 /// With more names, all of them are dropped. About 100 MB.
 const NAMES_MAX: usize = 1_000_000;
 
-/// After so many lookups in a directory that needed a server, the client lists it (protocol LE11). Programs look for many names that do not
-/// exist, for example modules and libraries.
+/// After so many lookups in a directory that needed a server, the client lists it (protocol LE11).
+/// Programs look for many names that do not exist, for example modules and libraries.
 const LOOKUPS: u32 = 4;
 /// After each listing, the next one needs so many times as many lookups as before.
 const LOOKUPS_FACTOR: u32 = 4;
 /// The most names of a directory that is listed.
 pub(crate) const LISTED_MAX: usize = 4096;
 
-/// After so many lookups of existing names in the order of a listing, the client asks for the next ones before programs do. With random
-/// names, this happens once in 40,000 lookups.
+/// After so many lookups of existing names in the order of a listing, the client asks for the next
+/// ones before programs do. With random names, this happens once in 40,000 lookups.
 const IN_ORDER: u32 = 8;
 
 /// All names in a directory, in byte order, and since when they are known.
@@ -58,7 +59,8 @@ struct Directory {
     lookups: u32,
     /// How often it was listed.
     listed: u32,
-    /// The last existing name for which a server was asked, and how many before it were in byte order.
+    /// The last existing name for which a server was asked, and how many before it were in byte
+    /// order.
     last: Box<[u8]>,
     in_order: u32,
     /// The client is asking for the next names.
@@ -76,14 +78,16 @@ impl NameCache {
         }
     }
 
-    /// What a name leads to: `Some(None)` if it does not exist, and `None` if the metadata server has to be asked.
+    /// What a name leads to: `Some(None)` if it does not exist, and `None` if the metadata server
+    /// has to be asked.
     pub fn find(&self, directory: InodeId, name: &[u8]) -> Option<Option<InodeId>> {
         self.find_for(directory, name).map(|(found, _)| found)
     }
 
     /// Also returns how long this is valid.
     pub fn find_for(&self, directory: InodeId, name: &[u8]) -> Option<(Option<InodeId>, Duration)> {
-        // These names are not in the table, and the metadata server has an error of its own for names that are too long.
+        // These names are not in the table, and the metadata server has an error of its own for
+        // names that are too long.
         if matches!(name, b"." | b"..") || name.len() > NAME_LENGTH_MAX {
             return None;
         }
@@ -131,7 +135,8 @@ impl NameCache {
         }
     }
 
-    /// Notes that all names of a directory are known now, for example none because it was made here.
+    /// Notes that all names of a directory are known now, for example none because it was made
+    /// here.
     pub(crate) fn made(&self, directory: InodeId, since: Since) {
         if self.leases.are_granted() {
             let mut names = self.names.lock();
@@ -160,8 +165,9 @@ impl NameCache {
         is_enough
     }
 
-    /// Notes that a server was asked for an existing name. Returns whether programs ask for one name after the other, as `ls -l` and
-    /// `find -size` do. The caller then asks for the next ones, and calls `got_ahead`.
+    /// Notes that a server was asked for an existing name. Returns whether programs ask for one
+    /// name after the other, as `ls -l` and `find -size` do. The caller then asks for the next
+    /// ones, and calls `got_ahead`.
     pub(crate) fn goes_on(&self, Name { directory, name }: Name<'_>) -> bool {
         if !self.leases.are_granted() {
             return false;
@@ -178,7 +184,8 @@ impl NameCache {
         known.last = name.into();
         let begins = known.in_order >= IN_ORDER && !known.is_ahead;
         if begins {
-            // Programs may use a few names of a large directory in order. Then the next ones are useless.
+            // Programs may use a few names of a large directory in order. Then the next ones are
+            // useless.
             (known.is_ahead, known.in_order) = (true, 0);
         }
         begins

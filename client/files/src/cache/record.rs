@@ -1,4 +1,5 @@
-//! The state of an open file under its lock, and the record from which the next process of a mount learns of unreported writes.
+//! The state of an open file under its lock, and the record from which the next process of a mount
+//! learns of unreported writes.
 
 use common::sync::Mutex;
 use handover::{Field, Found, Handover, HandoverRecord, Kind};
@@ -149,7 +150,8 @@ impl SharedState {
             return;
         };
         let new = LengthRecord::new(locked.state.attributes().inode.id, now);
-        // Ends belong to a truncate version. After a change, the record of the old version is replaced.
+        // Ends belong to a truncate version. After a change, the record of the old version is
+        // replaced.
         if before.is_some_and(|it| it.truncate_version == now.truncate_version) {
             new.encode(&locked.record)
         } else {

@@ -1,4 +1,5 @@
-//! What the limits of a mount count for. Most containers run as the same few users, so the id of the user is not enough (protocol KU12).
+//! What the limits of a mount count for. Most containers run as the same few users, so the id of
+//! the user is not enough (protocol KU12).
 
 use types::id::InodeId;
 
@@ -18,7 +19,8 @@ pub enum Scope {
     Host,
     /// For requests about files: their tree, by its top.
     Tree(InodeId),
-    /// For rings and their memory, which belong to no tree: the PID namespace of the program, by its inode number.
+    /// For rings and their memory, which belong to no tree: the PID namespace of the program, by
+    /// its inode number.
     Container(u64),
 }
 

@@ -1,7 +1,7 @@
 //! Keeps the stacks of open files up to date (protocol LY6, LY9).
 //!
-//! A stack with a top needs no lease: before it changes, the top is sealed, and the chains say so. A stack without one is valid as long as
-//! the attributes are.
+//! A stack with a top needs no lease: before it changes, the top is sealed, and the chains say so.
+//! A stack without one is valid as long as the attributes are.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,7 +30,8 @@ use crate::{
 /// For how long a client without leases uses a stack that has no top.
 const UNLEASED_VALID: Duration = Duration::from_secs(1);
 
-/// How often in a row an operation finds that the stack has changed again. The metadata server needs several requests for each change.
+/// How often in a row an operation finds that the stack has changed again. The metadata server
+/// needs several requests for each change.
 const CHANGES_MAX: usize = 100;
 
 impl Context {
@@ -53,7 +54,8 @@ impl Context {
     /// Makes sure that the stack was asked for after `since`.
     ///
     /// # Errors
-    /// `Stale` if the file was removed. Clones may still have its known layers, but it may have been overwritten since.
+    /// `Stale` if the file was removed. Clones may still have its known layers, but it may have
+    /// been overwritten since.
     pub(crate) async fn refresh_layers(
         &self,
         file: &OpenFile,
@@ -102,7 +104,8 @@ impl Context {
         Box::pin(self.read_fresh(file, began, offset, buf)).await
     }
 
-    /// Without leases, a stack that is too old is mostly still right. So the read does not wait for the answer, but counts only with it.
+    /// Without leases, a stack that is too old is mostly still right. So the read does not wait for
+    /// the answer, but counts only with it.
     async fn read_while_asking(
         &self,
         file: &OpenFile,
@@ -175,8 +178,9 @@ impl Context {
         }
     }
 
-    /// Writes a range to the top layer, and again to the next one if that is sealed. `failed` is an attempt of the caller.
-    /// A range of several chunks is repeated as a whole, like one whose outcome is unknown.
+    /// Writes a range to the top layer, and again to the next one if that is sealed. `failed` is an
+    /// attempt of the caller. A range of several chunks is repeated as a whole, like one whose
+    /// outcome is unknown.
     pub(crate) async fn write_content(
         &self,
         storage: &StorageClient,
@@ -221,7 +225,8 @@ impl Context {
             .max(frozen))
     }
 
-    /// The layer that this client may write. `failed` is one for which an update has found that the stack has changed.
+    /// The layer that this client may write. `failed` is one for which an update has found that the
+    /// stack has changed.
     pub(crate) async fn top_of<'a>(
         &self,
         file: &'a OpenFile,
@@ -287,7 +292,8 @@ pub(crate) struct Outdated {
 }
 
 impl Outdated {
-    /// Notes the result of an attempt. Returns whether the update has to be repeated in another layer.
+    /// Notes the result of an attempt. Returns whether the update has to be repeated in another
+    /// layer.
     pub(crate) fn note<T>(
         last: &mut Option<Self>,
         top: &Top<'_>,

@@ -1,4 +1,5 @@
-//! Requests to the metadata servers, within the time limit of the present operation. Attributes in replies go into the cache.
+//! Requests to the metadata servers, within the time limit of the present operation. Attributes in
+//! replies go into the cache.
 
 use std::time::Duration;
 
@@ -129,8 +130,8 @@ impl Context {
         }
     }
 
-    /// Lets a mover replace a file of a data set by a copy that can be changed (protocol DS24). Returns `Stale` then, after which the kernel and
-    /// the libraries look the name up again.
+    /// Lets a mover replace a file of a data set by a copy that can be changed (protocol DS24).
+    /// Returns `Stale` then, after which the kernel and the libraries look the name up again.
     async fn copy_object(&self, inode: InodeId) -> Status {
         let request = TaskRequest {
             inode,
@@ -158,8 +159,9 @@ impl Context {
         Ok(Reply { value, since })
     }
 
-    /// Like `ask_inode`, for a request that changes the attributes. If other clients may write the file too, it goes to
-    /// the metadata server that merges their reports. Write leases and the sessions of readers are known only to the server of this client.
+    /// Like `ask_inode`, for a request that changes the attributes. If other clients may write the
+    /// file too, it goes to the metadata server that merges their reports. Write leases and the
+    /// sessions of readers are known only to the server of this client.
     pub(crate) async fn change_inode<M: Rpc<Response = Inode>>(
         &self,
         identity: &Identity,

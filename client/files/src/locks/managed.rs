@@ -1,4 +1,5 @@
-//! Locks of files that no other client locks (protocol LE9). This client manages them, and no server is asked.
+//! Locks of files that no other client locks (protocol LE9). This client manages them, and no
+//! server is asked.
 
 use std::{pin::pin, sync::Arc};
 
@@ -35,7 +36,8 @@ pub(crate) fn too_many() -> Status {
 }
 
 impl Locks {
-    /// Takes a lock without asking a server, if this client manages the locks of the file or can begin to. Returns false if it cannot.
+    /// Takes a lock without asking a server, if this client manages the locks of the file or can
+    /// begin to. Returns false if it cannot.
     pub(crate) async fn lock_locally(
         self: &Arc<Self>,
         id: HandleId,
@@ -124,7 +126,8 @@ impl Locks {
         }
     }
 
-    /// What has to be unchanged, so that this client still manages locks: `SessionClock::losses` and the term of its leases.
+    /// What has to be unchanged, so that this client still manages locks: `SessionClock::losses`
+    /// and the term of its leases.
     pub(crate) fn right(&self) -> Right {
         Right {
             losses: self.ctx.losses(),
@@ -167,8 +170,8 @@ impl Locks {
         }
     }
 
-    /// Another client needs a lock of a file whose locks this client may manage: stores them at the server, when the server knows what
-    /// was written under them. Returns at once.
+    /// Another client needs a lock of a file whose locks this client may manage: stores them at the
+    /// server, when the server knows what was written under them. Returns at once.
     pub(crate) fn return_locks(self: &Arc<Self>, inode: InodeId) {
         match self.ctx.lock_table.wants_return(inode) {
             Wanted::Now => self.store_locks_later(inode, false),
@@ -177,7 +180,8 @@ impl Locks {
         }
     }
 
-    /// `has_begun` is true if the previous process has begun to store them. The server may have given the right to another client by now.
+    /// `has_begun` is true if the previous process has begun to store them. The server may have
+    /// given the right to another client by now.
     pub(crate) fn store_locks_later(self: &Arc<Self>, inode: InodeId, has_begun: bool) {
         let this = self.clone();
         let background = &self.ctx.background;
@@ -260,7 +264,8 @@ impl Locks {
             match self.lock_requests.change_lock(&own, holder, change).await {
                 Ok(()) => {}
                 Err(status) if status.retry() != Retry::Never => return Err(status),
-                // The file was removed, or this client was cut off for so long that it has lost its locks.
+                // The file was removed, or this client was cut off for so long that it has lost its
+                // locks.
                 Err(status) => tracing::debug!(%inode, %status, "a lock was not stored"),
             }
         }

@@ -1,5 +1,5 @@
-//! Ranges of a file (fallocate(2)): extending the file, punching holes, writing zeros. Space is not reserved, but a range
-//! that is longer than the free space is refused.
+//! Ranges of a file (fallocate(2)): extending the file, punching holes, writing zeros. Space is not
+//! reserved, but a range that is longer than the free space is refused.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -32,7 +32,8 @@ pub struct Allocation {
     pub extends: bool,
 }
 
-/// The steps that make a range read as zeros. Missing chunks read as zeros, so whole chunks are removed.
+/// The steps that make a range read as zeros. Missing chunks read as zeros, so whole chunks are
+/// removed.
 #[derive(Debug, PartialEq, Eq)]
 struct Hole {
     /// Chunks to remove.
@@ -42,8 +43,9 @@ struct Hole {
 }
 
 impl Hole {
-    /// Removes nothing outside of the range, because other clients may have written data behind `file_length`. Writes
-    /// no zeros behind `file_length`, because they would count as content there.
+    /// Removes nothing outside of the range, because other clients may have written data behind
+    /// `file_length`. Writes no zeros behind `file_length`, because they would count as content
+    /// there.
     fn new(range: &Range<u64>, file_length: u64, chunk_size: u32) -> Self {
         let size = u64::from(chunk_size);
         let end = range.end.min(file_length);
@@ -68,8 +70,8 @@ impl FileSystem {
     /// Zeroes a range of a file, or extends the file to the end of the range, or both.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open for writing; `FileTooLarge`; `NoSpace` when the file would get more new
-    /// bytes than are free; `QuotaExceeded`.
+    /// `BadSession` when the handle is not open for writing; `FileTooLarge`; `NoSpace` when the
+    /// file would get more new bytes than are free; `QuotaExceeded`.
     pub fn allocate<'a>(
         &'a self,
         identity: &'a Identity,
@@ -101,7 +103,8 @@ impl FileSystem {
                 // The range stays a hole, so it may be given back at once.
                 drop(self.parts.quotas.reserve(&handle, &write, added).await?);
             }
-            // Read after that: a report with a version from before a truncate by another client would not extend the file.
+            // Read after that: a report with a version from before a truncate by another client
+            // would not extend the file.
             let began = file.truncate_version();
             if allocation.zeroes {
                 let end = self.end_of_data(file, file_length, range.end).await?;
@@ -120,17 +123,19 @@ impl FileSystem {
                 file.state.apply(|it| it.wrote(0, began));
                 punched?;
                 if file.counted().is_some() {
-                    // Otherwise the next write would take the range for data, whose space the count is about to release.
+                    // Otherwise the next write would take the range for data, whose space the count
+                    // is about to release.
                     self.parts.writes.settled(identity, file).await?;
                 }
             }
             if allocation.extends && file_length < range.end {
-                // A report only raises the length. Setting the length would cut what other clients have written meanwhile.
+                // A report only raises the length. Setting the length would cut what other clients
+                // have written meanwhile.
                 self.parts.writes.note_time(file);
                 file.state.apply(InodeState::changed_holes);
                 file.state.apply(|it| it.wrote(range.end, began));
-                // After a durable report, the holes are counted only at the last close. A program that fills the range until then does
-                // not cause a count with each report.
+                // After a durable report, the holes are counted only at the last close. A program
+                // that fills the range until then does not cause a count with each report.
                 let _exchange = self.ctx.lock_exchange(file).await?;
                 self.parts.reports.report(file, Durable::Yes).await?;
             }
@@ -138,7 +143,8 @@ impl FileSystem {
         })
     }
 
-    /// Where the data of a file ends, if that matters for a range up to `wanted`. Other clients may have written behind the known `length`.
+    /// Where the data of a file ends, if that matters for a range up to `wanted`. Other clients may
+    /// have written behind the known `length`.
     async fn end_of_data(&self, file: &OpenFile, length: u64, wanted: u64) -> Result<u64, Status> {
         if wanted <= length || file.may_defer(self.leases()) {
             return Ok(length);
@@ -182,7 +188,8 @@ impl FileSystem {
                         .await
                 }
             };
-            // No update is sent for a chunk that is missing. If the layer is sealed, the next one may have it.
+            // No update is sent for a chunk that is missing. If the layer is sealed, the next one
+            // may have it.
             let removed = match removed {
                 Ok(count)
                     if count <= u64::from(chunks.end() - chunks.start())

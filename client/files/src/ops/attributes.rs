@@ -28,14 +28,16 @@ use crate::{
 };
 
 impl FileSystem {
-    /// Notes the use of a file, so that its cache keeps it longer, or misses in a directory. Opening a file for reading does this by itself.
-    /// Does nothing outside of directories with limits. Must be called on the runtime.
+    /// Notes the use of a file, so that its cache keeps it longer, or misses in a directory.
+    /// Opening a file for reading does this by itself. Does nothing outside of directories with
+    /// limits. Must be called on the runtime.
     pub fn note_use(&self, inode: &Inode, used: CacheUse) {
         self.parts.usage.note_use(inode, used)
     }
 
-    /// Whether each chain of a file has a replica that serves, as far as this client knows. If not, a read waits for up to a minute, which
-    /// is longer than it takes to compute a cached value again.
+    /// Whether each chain of a file has a replica that serves, as far as this client knows. If not,
+    /// a read waits for up to a minute, which is longer than it takes to compute a cached value
+    /// again.
     pub fn is_readable(&self, file: &Inode) -> bool {
         let Some(layout) = file.layout().filter(|_| file.length() > 0) else {
             return true;
@@ -60,10 +62,11 @@ impl FileSystem {
             })
     }
 
-    /// The attributes of an inode, as fstat(2) returns them, and since when they are known. With leases, they may come from the cache.
+    /// The attributes of an inode, as fstat(2) returns them, and since when they are known. With
+    /// leases, they may come from the cache.
     ///
-    /// A file that is open here only for reading, and was removed by another client, has its last known attributes and
-    /// `nlink` 0. Only the chains know whether its content still exists.
+    /// A file that is open here only for reading, and was removed by another client, has its last
+    /// known attributes and `nlink` 0. Only the chains know whether its content still exists.
     ///
     /// # Errors
     /// `Stale` when the inode was removed.
@@ -128,9 +131,9 @@ impl FileSystem {
         })
     }
 
-    /// Changes the attributes that are set in `change`, and returns the new ones. `handle` is the open file through
-    /// which the program asks, if any: one that is open for writing may set the length whatever the permission bits
-    /// are.
+    /// Changes the attributes that are set in `change`, and returns the new ones. `handle` is the
+    /// open file through which the program asks, if any: one that is open for writing may set the
+    /// length whatever the permission bits are.
     ///
     /// # Errors
     /// `Stale`, `AccessDenied`, `NotPermitted`, `FileTooLarge`.
@@ -164,7 +167,8 @@ impl FileSystem {
         })
     }
 
-    /// Leaves a change to the next report of a file, if that is possible (protocol LE15). Returns the new attributes.
+    /// Leaves a change to the next report of a file, if that is possible (protocol LE15). Returns
+    /// the new attributes.
     async fn defer(
         &self,
         identity: &Identity,
@@ -253,8 +257,9 @@ impl FileSystem {
         if request.change.length.is_none() {
             return self.change_open_file(identity, &file, &request).await;
         }
-        // A truncate waits for the writes under way, and later writes wait for the truncate. That must also hold if the
-        // caller drops this call: otherwise the truncate could cut writes that are acknowledged later.
+        // A truncate waits for the writes under way, and later writes wait for the truncate. That
+        // must also hold if the caller drops this call: otherwise the truncate could cut writes
+        // that are acknowledged later.
         let truncation = file.truncation.clone().write_owned();
         let truncation = operation::wait(self.env(), truncation).await?;
         let (files, identity) = (self.clone(), identity.clone());
@@ -297,8 +302,8 @@ impl FileSystem {
         // Data that was written before a truncate must not reach the chains after it.
         self.parts.writes.write_back(file).await?;
         let _exchange = self.ctx.lock_exchange(file).await?;
-        // Earlier writes are reported first. A later report would overwrite a time that is set now, and a truncate must
-        // know how much there is to cut.
+        // Earlier writes are reported first. A later report would overwrite a time that is set now,
+        // and a truncate must know how much there is to cut.
         self.parts.reports.report(file, Durable::No).await?;
         let changed = self
             .ctx
@@ -313,7 +318,8 @@ impl FileSystem {
         changed
     }
 
-    /// Space and inodes of the whole file system. Bytes are usable bytes: the replicas of a chunk count once.
+    /// Space and inodes of the whole file system. Bytes are usable bytes: the replicas of a chunk
+    /// count once.
     ///
     /// # Errors
     /// None of its own.
@@ -324,7 +330,8 @@ impl FileSystem {
         Box::pin(async move { self.ctx.ask::<StatFs>(identity, &()).await })
     }
 
-    /// Sets or removes the limits of a cache directory. **The cluster removes files from it.** See [`client::set_limits`].
+    /// Sets or removes the limits of a cache directory. **The cluster removes files from it.** See
+    /// [`client::set_limits`].
     ///
     /// # Errors
     /// `NotEmpty`, `NotPermitted`.

@@ -59,12 +59,13 @@ pub struct Created {
 }
 
 impl FileSystem {
-    /// Creates a file, or finds the existing one, and opens it. With an empty name, creates a file without a name (O_TMPFILE),
-    /// which needs access for writing. It exists until it is closed, unless `link` gives it a name by then.
+    /// Creates a file, or finds the existing one, and opens it. With an empty name, creates a file
+    /// without a name (O_TMPFILE), which needs access for writing. It exists until it is closed,
+    /// unless `link` gives it a name by then.
     ///
     /// # Errors
-    /// `Exists` (with `is_exclusive`), `IsDirectory`, `AccessDenied`, `NameTooLong`, and `Stale` when the directory was
-    /// removed.
+    /// `Exists` (with `is_exclusive`), `IsDirectory`, `AccessDenied`, `NameTooLong`, and `Stale`
+    /// when the directory was removed.
     pub fn create<'a>(
         &'a self,
         identity: &'a Identity,
@@ -159,8 +160,9 @@ impl FileSystem {
         Ok(Reply { value, since })
     }
 
-    /// Opens another session for a file without a name, which ends with the last use of the file. Otherwise the file would be removed
-    /// when the program closes the descriptor with which it has made the file, although it may have others.
+    /// Opens another session for a file without a name, which ends with the last use of the file.
+    /// Otherwise the file would be removed when the program closes the descriptor with which it has
+    /// made the file, although it may have others.
     async fn keep_nameless(&self, inode: InodeId) -> Result<(), Status> {
         let session = self.ctx.new_session();
         let request = OpenRequest {
@@ -180,10 +182,11 @@ impl FileSystem {
         Ok(())
     }
 
-    /// The current attributes of an existing file that `create` has found, after cutting it if it `truncates`.
+    /// The current attributes of an existing file that `create` has found, after cutting it if it
+    /// `truncates`.
     ///
-    /// The file is cut even if its length is 0 here: the length is only a lower bound while another handle, or a close
-    /// in the background, still has a session (protocol L2).
+    /// The file is cut even if its length is 0 here: the length is only a lower bound while another
+    /// handle, or a close in the background, still has a session (protocol L2).
     async fn found(
         &self,
         identity: &Identity,
@@ -239,10 +242,12 @@ impl FileSystem {
         })
     }
 
-    /// Creates a FIFO, a socket or a device node. `device` is the number of a device, 0 for the others.
+    /// Creates a FIFO, a socket or a device node. `device` is the number of a device, 0 for the
+    /// others.
     ///
     /// # Errors
-    /// `Exists`, `AccessDenied`, `NotPermitted`, `NameTooLong`, and `Stale` when the directory was removed.
+    /// `Exists`, `AccessDenied`, `NotPermitted`, `NameTooLong`, and `Stale` when the directory was
+    /// removed.
     pub fn create_special<'a>(
         &'a self,
         identity: &'a Identity,

@@ -31,8 +31,9 @@ pub struct DirEntry {
     pub inode: InodeId,
     /// What that is.
     pub kind: FileKind,
-    /// The inode's attributes, if they were asked for. `.` and `..` have none, and others can have none after this process has
-    /// taken over from another one, or while another client writes a file of the directory.
+    /// The inode's attributes, if they were asked for. `.` and `..` have none, and others can have
+    /// none after this process has taken over from another one, or while another client writes a
+    /// file of the directory.
     pub attributes: Option<Inode>,
     /// The number of the next entry, at which `readdir` continues.
     pub next: u64,
@@ -121,8 +122,8 @@ impl FileSystem {
         })
     }
 
-    /// Opens a directory, which is then listed with the rights of `identity`. No server is asked, so this succeeds for
-    /// any inode.
+    /// Opens a directory, which is then listed with the rights of `identity`. No server is asked,
+    /// so this succeeds for any inode.
     pub fn open_dir(&self, identity: &Identity, inode: InodeId) -> HandleId {
         self.ctx.handles.add_dir(identity, inode)
     }
@@ -132,12 +133,13 @@ impl FileSystem {
         let _file = self.ctx.handles.remove(handle);
     }
 
-    /// Some entries of an open directory, from entry `number` on. Entry 0 is `.`, entry 1 is `..`, the others follow in
-    /// the order of their names. Number 0 reads the directory again; each entry has the number of the next one.
+    /// Some entries of an open directory, from entry `number` on. Entry 0 is `.`, entry 1 is `..`,
+    /// the others follow in the order of their names. Number 0 reads the directory again; each
+    /// entry has the number of the next one.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open; `NotDirectory`, `AccessDenied`, and `Stale` when the directory was
-    /// removed.
+    /// `BadSession` when the handle is not open; `NotDirectory`, `AccessDenied`, and `Stale` when
+    /// the directory was removed.
     pub fn readdir<'a>(
         &'a self,
         handle: HandleId,
@@ -163,8 +165,8 @@ impl FileSystem {
                     found += 1;
                     entries.extend(self.dir_entry(identity, entry, next, content).await?);
                 }
-                // An empty reply would mean the end of the directory. So this continues if all entries of the page have
-                // just been removed.
+                // An empty reply would mean the end of the directory. So this continues if all
+                // entries of the page have just been removed.
                 if found == 0 || !entries.is_empty() {
                     let since = stream.since();
                     let since = since.unwrap_or_else(|| self.leases().asks());

@@ -1,5 +1,6 @@
-//! Handles for programs that use open files of a mount without its kernel, through rings. Such a handle stays open
-//! after the program has closed its descriptor, and the kernel's page cache does not see what is written through it.
+//! Handles for programs that use open files of a mount without its kernel, through rings. Such a
+//! handle stays open after the program has closed its descriptor, and the kernel's page cache does
+//! not see what is written through it.
 
 use futures::future::BoxFuture;
 use types::{id::InodeId, status::Status};
@@ -40,8 +41,8 @@ impl Duplicate {
 }
 
 impl FileSystem {
-    /// Gives an open file another handle, like dup(2). The file is closed at the metadata server after the last of its
-    /// handles. This sends no request.
+    /// Gives an open file another handle, like dup(2). The file is closed at the metadata server
+    /// after the last of its handles. This sends no request.
     ///
     /// # Errors
     /// `BadSession` when there is no such open file.
@@ -60,8 +61,8 @@ impl FileSystem {
         Ok(Duplicate::of(handle, &open))
     }
 
-    /// Makes the [`PageCache`](crate::PageCache) drop what is older than the writes that have bypassed it and are
-    /// complete. The caller must not hold a permit of [`admit`](Self::admit).
+    /// Makes the [`PageCache`](crate::PageCache) drop what is older than the writes that have
+    /// bypassed it and are complete. The caller must not hold a permit of [`admit`](Self::admit).
     pub fn refresh_page_cache<'a>(&'a self, handle: HandleId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let open = self.ctx.handles.file(handle);

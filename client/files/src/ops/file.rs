@@ -37,8 +37,8 @@ use crate::{
 /// How long an open waits until another machine no longer uses the file in a way that excludes it.
 const ENDING_LIMIT: Duration = Duration::from_millis(500);
 
-/// The pauses between attempts to get a lease on a file that others are changing. Together they are longer than a change waits for
-/// a client that does not answer.
+/// The pauses between attempts to get a lease on a file that others are changing. Together they are
+/// longer than a change waits for a client that does not answer.
 const LEASE_PAUSES_MS: [u64; 9] = [1, 3, 10, 30, 100, 200, 400, 700, 1000];
 /// The right to read, for `Identity::may`.
 const READ: u32 = 4;
@@ -64,7 +64,8 @@ pub(crate) struct BeforeOpen {
 pub struct WriteOptions {
     /// Writes at the end of the file, wherever that is when the chains take the data (O_APPEND).
     pub appends: bool,
-    /// Returns only after the length is on stable storage too, as with `sync` after the write (O_DSYNC).
+    /// Returns only after the length is on stable storage too, as with `sync` after the write
+    /// (O_DSYNC).
     pub is_durable: bool,
 }
 
@@ -111,8 +112,8 @@ impl FileSystem {
         (is_plain && self.acting(identity).may(&known, READ)).then_some(known)
     }
 
-    /// Makes sure that this client has a lease on a file that counts as open. Otherwise it would not be asked when another client
-    /// removes the file, which may have begun before the open.
+    /// Makes sure that this client has a lease on a file that counts as open. Otherwise it would
+    /// not be asked when another client removes the file, which may have begun before the open.
     ///
     /// # Errors
     /// `Stale` when the file was removed meanwhile.
@@ -193,8 +194,9 @@ impl FileSystem {
         }
     }
 
-    /// Asks for the attributes of a file that was just opened if the answer can be outdated by another request of this client. After a close
-    /// in the background, reads would not find what the program had written. After a removal, they would find nothing.
+    /// Asks for the attributes of a file that was just opened if the answer can be outdated by
+    /// another request of this client. After a close in the background, reads would not find what
+    /// the program had written. After a removal, they would find nothing.
     ///
     /// # Errors
     /// `Stale` when the file was removed; when the server does not answer. The file is closed then.
@@ -230,8 +232,8 @@ impl FileSystem {
         stored.unwrap_or_else(|| inode.clone())
     }
 
-    /// Opens a file. A program that has just ended on another machine may still count as running, and one that was just
-    /// written as open, so this tries for a moment.
+    /// Opens a file. A program that has just ended on another machine may still count as running,
+    /// and one that was just written as open, so this tries for a moment.
     async fn ask_unless_busy<M>(
         &self,
         identity: &Identity,
@@ -244,7 +246,8 @@ impl FileSystem {
         let mut backoff = Backoff::new(ENDING_LIMIT / 50, ENDING_LIMIT / 5);
         loop {
             match self.ctx.ask_inode::<M>(identity, request).await {
-                // The first answer may have taken long, because the client that has the file open had to report its writes.
+                // The first answer may have taken long, because the client that has the file open
+                // had to report its writes.
                 Err(status)
                     if status.code == StatusCode::ProgramRuns
                         && self.env().now()
@@ -280,7 +283,8 @@ impl FileSystem {
         }
     }
 
-    /// Makes a handle for a file that the metadata server has opened. If that fails, ends the session.
+    /// Makes a handle for a file that the metadata server has opened. If that fails, ends the
+    /// session.
     pub(crate) fn opened(
         &self,
         identity: &Identity,
@@ -330,14 +334,15 @@ impl FileSystem {
         }
     }
 
-    /// Writes `data` at `offset`, or at the end of the file if the write `appends`. On success the bytes are durable on
-    /// every serving replica.
+    /// Writes `data` at `offset`, or at the end of the file if the write `appends`. On success the
+    /// bytes are durable on every serving replica.
     ///
-    /// Returns how many bytes were written. Only an append can write fewer than it was given. Empty data changes
-    /// nothing, also when `offset` is behind the end of the file.
+    /// Returns how many bytes were written. Only an append can write fewer than it was given. Empty
+    /// data changes nothing, also when `offset` is behind the end of the file.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open for writing, `NoSpace`, `QuotaExceeded`, `FileTooLarge`, `Stale` when the file is lost.
+    /// `BadSession` when the handle is not open for writing, `NoSpace`, `QuotaExceeded`,
+    /// `FileTooLarge`, `Stale` when the file is lost.
     pub fn write<'a>(
         &'a self,
         handle: HandleId,
@@ -348,7 +353,8 @@ impl FileSystem {
         self.write_payload(handle, offset, Payload::Buffer(data), options)
     }
 
-    /// Like `write`, for a range of one chunk, from sealed memory of a program. See `StorageClient::write_from`.
+    /// Like `write`, for a range of one chunk, from sealed memory of a program. See
+    /// `StorageClient::write_from`.
     ///
     /// # Errors
     /// As `write`.
@@ -391,7 +397,8 @@ impl FileSystem {
                 }
                 data => self.write_at(&handle, offset, data).await?,
             };
-            // `disconnect` may have given up waiting for this write. Then its length is not reported.
+            // `disconnect` may have given up waiting for this write. Then its length is not
+            // reported.
             self.ctx.check_connected()?;
             if options.is_durable {
                 self.parts.writes.make_durable(&handle).await?;
@@ -479,17 +486,20 @@ impl FileSystem {
         if appended.end != expected_end {
             self.parts.writes.invalidate_later(&handle.file);
         }
-        // After a failure in the middle, this is what was written: with an error, the program would write it again.
+        // After a failure in the middle, this is what was written: with an error, the program would
+        // write it again.
         Ok(appended.written)
     }
 
-    /// The attributes of a file that only this client writes, and since when that is so. No server is asked.
+    /// The attributes of a file that only this client writes, and since when that is so. No server
+    /// is asked.
     pub fn own_attributes(&self, inode: InodeId) -> Option<(Inode, Since)> {
         self.ctx.own_attributes(inode)
     }
 
-    /// What close(2) does for one descriptor of an open file: all writes are visible to clients that open the file from
-    /// now on, and `owner` has no locks on the file any more. The handle stays open.
+    /// What close(2) does for one descriptor of an open file: all writes are visible to clients
+    /// that open the file from now on, and `owner` has no locks on the file any more. The handle
+    /// stays open.
     ///
     /// # Errors
     /// `BadSession` when the handle is not open; `Stale` when the file is lost.
@@ -511,13 +521,15 @@ impl FileSystem {
             } else if handle.can_write {
                 self.parts.closes.end_writing(&handle).await
             } else if has_locks {
-                // This close ends the locks of the process, which may have written through another handle.
+                // This close ends the locks of the process, which may have written through another
+                // handle.
                 self.parts.writes.report_writes_for(&handle).await
             } else {
                 Ok(())
             };
             let released = if reported.is_err() && file.is_dirty() {
-                // Only when the data is on the chains. Otherwise it could overwrite what the next owner writes.
+                // Only when the data is on the chains. Otherwise it could overwrite what the next
+                // owner writes.
                 self.parts.locks.release_locks_when_written(holder);
                 Ok(())
             } else {
@@ -529,7 +541,8 @@ impl FileSystem {
         })
     }
 
-    /// Waits until everything that was written to a file through this client can be read by other clients.
+    /// Waits until everything that was written to a file through this client can be read by other
+    /// clients.
     ///
     /// # Errors
     /// `BadSession` when the handle is not open; `Stale` when the file is lost.
@@ -540,8 +553,9 @@ impl FileSystem {
         })
     }
 
-    /// Closes a file, and releases the locks that were taken through this handle only. The metadata server gets the
-    /// request in the background, after the writes that are under way; `flush` beforehand returns errors.
+    /// Closes a file, and releases the locks that were taken through this handle only. The metadata
+    /// server gets the request in the background, after the writes that are under way; `flush`
+    /// beforehand returns errors.
     pub fn close(&self, handle: HandleId) {
         self.parts
             .locks
@@ -556,7 +570,8 @@ impl FileSystem {
         }
     }
 
-    /// Makes everything that was written to a file durable, with its length and attributes (fsync(2)).
+    /// Makes everything that was written to a file durable, with its length and attributes
+    /// (fsync(2)).
     ///
     /// # Errors
     /// `BadSession` when the handle is not open; `Stale` when the file is lost.
@@ -567,8 +582,9 @@ impl FileSystem {
         })
     }
 
-    /// Makes everything that was written to a file durable, and its length if that is needed to read it (fdatasync(2)). If only this
-    /// client writes the file and its length is durable already, no metadata server is asked.
+    /// Makes everything that was written to a file durable, and its length if that is needed to
+    /// read it (fdatasync(2)). If only this client writes the file and its length is durable
+    /// already, no metadata server is asked.
     ///
     /// # Errors
     /// As `sync`.

@@ -1,7 +1,8 @@
 //! Passes on the requests of [`Filesets`]: snapshots, clones and the trash.
 //!
-//! A mount takes them from any program that has a directory open. So a request names no other inode: a program could otherwise reach
-//! what lies behind a directory that it may not search. For the source of a clone it shows a secret that it has got from that directory.
+//! A mount takes them from any program that has a directory open. So a request names no other
+//! inode: a program could otherwise reach what lies behind a directory that it may not search. For
+//! the source of a clone it shows a secret that it has got from that directory.
 
 use std::path::Path;
 

@@ -22,23 +22,25 @@ use crate::{
     tables::{handles::HandleId, lock_table::LocalLock},
 };
 
-/// How often a lock that must not wait is tried again because the program that had it has closed the file.
+/// How often a lock that must not wait is tried again because the program that had it has closed
+/// the file.
 const CLOSES_MAX: u32 = 3;
 
 /// The last byte that programs can lock (OFFSET_MAX of Linux).
 const LAST_BYTE: u64 = i64::MAX.unsigned_abs();
 
 impl FileSystem {
-    /// Takes a lock for `owner` on the file of an open handle. From then on, reads find what other clients have written
-    /// before. Returns the attributes of the file from after that moment, if a server was asked.
+    /// Takes a lock for `owner` on the file of an open handle. From then on, reads find what other
+    /// clients have written before. Returns the attributes of the file from after that moment, if a
+    /// server was asked.
     ///
-    /// The lock ends with `unlock`, when the owner closes the file (`flush`), or when the last handle is closed through
-    /// which the owner took locks.
+    /// The lock ends with `unlock`, when the owner closes the file (`flush`), or when the last
+    /// handle is closed through which the owner took locks.
     ///
     /// # Errors
-    /// `Locked`, `Cancelled`, `LockLimit`; `BadSession` when the handle is closed; `Stale` when an earlier lock of the
-    /// file has ended because this client was cut off from the cluster, and the program that had it, which can be another
-    /// one, has not released it.
+    /// `Locked`, `Cancelled`, `LockLimit`; `BadSession` when the handle is closed; `Stale` when an
+    /// earlier lock of the file has ended because this client was cut off from the cluster, and the
+    /// program that had it, which can be another one, has not released it.
     pub fn lock<'a>(
         &'a self,
         handle: HandleId,
@@ -70,8 +72,8 @@ impl FileSystem {
             let (mut queued, mut after_closes) = (None, 0..CLOSES_MAX);
             loop {
                 let ended = locks.ended_before(holder.0);
-                // Noted before each attempt: the process may have closed another handle of the file while it waited, and
-                // the server may grant the lock although its answer is lost.
+                // Noted before each attempt: the process may have closed another handle of the file
+                // while it waited, and the server may grant the lock although its answer is lost.
                 let Some(request) = locks.request(holder, id, lock, self.ctx.losses()) else {
                     // This client has begun to manage the locks of the file.
                     drop(queued);
@@ -110,7 +112,8 @@ impl FileSystem {
                 }
             }
             drop(queued);
-            // With a time limit of its own, so that there is time left to release the lock after a failure.
+            // With a time limit of its own, so that there is time left to release the lock after a
+            // failure.
             let deadline = self.env().now() + OPERATION_LIMIT;
             let seen = operation::run(deadline, waits.see_changes(&handle)).await;
             // An earlier lock may cover buffered data. It ends when the file is closed.
@@ -124,11 +127,11 @@ impl FileSystem {
         })
     }
 
-    /// Releases the locks of `owner` from byte `first` to byte `last`, after everything that was written is on the
-    /// chains and reported, so that the next owner sees it.
+    /// Releases the locks of `owner` from byte `first` to byte `last`, after everything that was
+    /// written is on the chains and reported, so that the next owner sees it.
     ///
-    /// If data cannot be written in time, this fails, and the locks are released when the data is written. Otherwise the
-    /// data could overwrite what the next owner writes.
+    /// If data cannot be written in time, this fails, and the locks are released when the data is
+    /// written. Otherwise the data could overwrite what the next owner writes.
     ///
     /// # Errors
     /// `BadSession` when the handle is not open; `Stale` when the file is lost.
@@ -200,7 +203,8 @@ impl FileSystem {
         })
     }
 
-    /// Does the same as [`lock`](Self::lock) if that needs no waiting and no server. Returns `None` if it does.
+    /// Does the same as [`lock`](Self::lock) if that needs no waiting and no server. Returns `None`
+    /// if it does.
     pub fn try_lock(
         &self,
         handle: HandleId,
@@ -222,7 +226,8 @@ impl FileSystem {
         }
     }
 
-    /// Does the same as [`unlock`](Self::unlock) if that needs no waiting and no server. Returns false if it does.
+    /// Does the same as [`unlock`](Self::unlock) if that needs no waiting and no server. Returns
+    /// false if it does.
     pub fn try_unlock(&self, handle: HandleId, owner: LockOwner, first: u64, last: u64) -> bool {
         let open = self.ctx.handles.file(handle);
         open.is_ok_and(|open| {

@@ -30,9 +30,11 @@ use crate::{
     },
 };
 
-/// How many open files a request that may remove a name lists. With more, the client first asks which file it is.
+/// How many open files a request that may remove a name lists. With more, the client first asks
+/// which file it is.
 const OPEN_FILES_MAX: usize = 128;
-/// For how long a rename and the reports of its file wait for each other. The rename may wait for a client that waits for such a report.
+/// For how long a rename and the reports of its file wait for each other. The rename may wait for a
+/// client that waits for such a report.
 const ORDER_LIMIT: std::time::Duration = std::time::Duration::from_millis(200);
 /// The right to search a directory, for `Identity::may`.
 const SEARCH: u32 = 1;
@@ -53,7 +55,8 @@ pub(super) struct Removing {
     _under_way: Removal,
 }
 
-/// A file that counts as open until this is dropped, so that it keeps its content if it is removed. Must be dropped on the runtime.
+/// A file that counts as open until this is dropped, so that it keeps its content if it is removed.
+/// Must be dropped on the runtime.
 #[derive(Debug)]
 pub struct HeldOpen(FileSystem, Arc<OpenFile>);
 
@@ -72,8 +75,8 @@ impl Drop for HeldOpen {
 }
 
 impl FileSystem {
-    /// The inode that a name leads to, and since when that is known. Symlinks are not followed. With leases, the result may come from the
-    /// cache.
+    /// The inode that a name leads to, and since when that is known. Symlinks are not followed.
+    /// With leases, the result may come from the cache.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`, and `Stale` when the directory was removed.
@@ -164,8 +167,8 @@ impl FileSystem {
         })
     }
 
-    /// The inodes of up to [`NAMES_MAX`](types::rpc::meta::NAMES_MAX) names in a directory, with one request. Their attributes lack what this client
-    /// has not reported yet.
+    /// The inodes of up to [`NAMES_MAX`](types::rpc::meta::NAMES_MAX) names in a directory, with
+    /// one request. Their attributes lack what this client has not reported yet.
     ///
     /// # Errors
     /// As `lookup`, except that a missing name is `None`.
@@ -206,7 +209,8 @@ impl FileSystem {
     /// Gives a file another name.
     ///
     /// # Errors
-    /// `Exists`, `NotPermitted` for a directory, `LinkLimit`, `AccessDenied`, `NameTooLong`, `Stale`.
+    /// `Exists`, `NotPermitted` for a directory, `LinkLimit`, `AccessDenied`, `NameTooLong`,
+    /// `Stale`.
     pub fn link<'a>(
         &'a self,
         identity: &'a Identity,
@@ -292,7 +296,8 @@ impl FileSystem {
         })
     }
 
-    /// Removes a name that is not a directory. Files that are open here stay readable until they are closed.
+    /// Removes a name that is not a directory. Files that are open here stay readable until they
+    /// are closed.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, `AccessDenied`, `NotPermitted`.
@@ -324,13 +329,14 @@ impl FileSystem {
         })
     }
 
-    /// Renames a file or a directory. Each name is given with the inode id of its directory. A file that is replaced
-    /// and open here stays readable until it is closed.
+    /// Renames a file or a directory. Each name is given with the inode id of its directory. A file
+    /// that is replaced and open here stays readable until it is closed.
     ///
     /// # Errors
-    /// `NotFound`, `Exists`, `NotEmpty`, `IsDirectory`, `NotDirectory`, `AccessDenied`, `NotPermitted`, `NameTooLong`;
-    /// `InvalidArgument` when a directory would be moved into itself. If data of the file could not be written and no
-    /// `sync` has returned this yet, it does not replace another file, and this returns the error.
+    /// `NotFound`, `Exists`, `NotEmpty`, `IsDirectory`, `NotDirectory`, `AccessDenied`,
+    /// `NotPermitted`, `NameTooLong`; `InvalidArgument` when a directory would be moved into
+    /// itself. If data of the file could not be written and no `sync` has returned this yet, it
+    /// does not replace another file, and this returns the error.
     pub fn rename<'a>(
         &'a self,
         identity: &'a Identity,
@@ -410,7 +416,8 @@ impl FileSystem {
         })
     }
 
-    /// Renames to a name that probably does not exist. No other file can be lost, so this need not wait until the chains have the data.
+    /// Renames to a name that probably does not exist. No other file can be lost, so this need not
+    /// wait until the chains have the data.
     ///
     /// # Errors
     /// `Exists` if the name exists; else as `rename`.
@@ -449,7 +456,8 @@ impl FileSystem {
         .await
     }
 
-    /// Sends a request about the file with this name before or after its close in the background, with which it would conflict.
+    /// Sends a request about the file with this name before or after its close in the background,
+    /// with which it would conflict.
     async fn in_order<T>(&self, name: Name<'_>, request: impl Future<Output = T>) -> T {
         let (inode, mut request) = (
             self.ctx
@@ -479,7 +487,8 @@ impl FileSystem {
         }
     }
 
-    /// Lets a file count as open, although no program has opened it yet. `None` if the inode is no file.
+    /// Lets a file count as open, although no program has opened it yet. `None` if the inode is no
+    /// file.
     pub fn keep(&self, inode: &Inode) -> Option<HeldOpen> {
         let file = self
             .ctx
@@ -489,8 +498,9 @@ impl FileSystem {
         Some(HeldOpen(self.clone(), file))
     }
 
-    /// Waits for the requests of this client that can remove a file which has just been opened (protocol DU8). If one of them has removed
-    /// it, this client has no lease on its attributes any more.
+    /// Waits for the requests of this client that can remove a file which has just been opened
+    /// (protocol DU8). If one of them has removed it, this client has no lease on its attributes
+    /// any more.
     ///
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
@@ -498,7 +508,8 @@ impl FileSystem {
         operation::wait(self.env(), self.ctx.removals.until_ended(inode)).await
     }
 
-    /// Prepares a request that may remove the last name of a file: if the file is open here, its content must stay readable (protocol N6).
+    /// Prepares a request that may remove the last name of a file: if the file is open here, its
+    /// content must stay readable (protocol N6).
     pub(super) async fn removing(
         &self,
         identity: &Identity,
@@ -531,7 +542,8 @@ impl FileSystem {
         }
     }
 
-    /// Sends a request that changes names. If the metadata server then holds a file, the hold ends when the file is closed here.
+    /// Sends a request that changes names. If the metadata server then holds a file, the hold ends
+    /// when the file is closed here.
     pub(super) async fn change_names<M: Rpc<Response = ChangedNames>>(
         &self,
         identity: &Identity,
@@ -600,7 +612,8 @@ impl FileSystem {
         for inode in held {
             let session = self.ctx.keep_session(*inode, hold.session);
             if let Err(session) = self.ctx.files.hold(*inode, session) {
-                // The file was closed meanwhile. In the background, because this operation may have no time left.
+                // The file was closed meanwhile. In the background, because this operation may have
+                // no time left.
                 self.parts
                     .sessions
                     .end_kept_later(identity, *inode, session);

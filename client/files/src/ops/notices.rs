@@ -1,4 +1,5 @@
-//! Keeps the leases of this client, and passes the notices of the metadata server to the open files and the page cache (protocol LE2 to LE5).
+//! Keeps the leases of this client, and passes the notices of the metadata server to the open files
+//! and the page cache (protocol LE2 to LE5).
 
 use client::Listener;
 use common::shutdown::ShutdownSignal;
@@ -12,9 +13,11 @@ use types::{
 
 use crate::FileSystem;
 
-/// With more open files, they are not protected when another host removes them after a new term has begun.
+/// With more open files, they are not protected when another host removes them after a new term has
+/// begun.
 const OPEN_FILES_ASKED: usize = 10_000;
-/// So many groups of them are asked for at the same time, and so many files of a group whose first file gets no lease.
+/// So many groups of them are asked for at the same time, and so many files of a group whose first
+/// file gets no lease.
 const PARALLEL: usize = 64;
 const PARALLEL_IN_GROUP: usize = 8;
 
@@ -27,8 +30,9 @@ impl FileSystem {
         })
     }
 
-    /// Gets leases on open files. A lease covers a group of neighbouring ids, so one request for each group is usually enough. It has to be
-    /// fast, because removals wait for it only for a moment (protocol LE5).
+    /// Gets leases on open files. A lease covers a group of neighbouring ids, so one request for
+    /// each group is usually enough. It has to be fast, because removals wait for it only for a
+    /// moment (protocol LE5).
     async fn protect_all(&self, mut open: Vec<InodeId>, term: u64) {
         // The next term asks by itself.
         let goes_on = || self.leases().last_term() == term;

@@ -23,7 +23,8 @@ pub enum LastName {
     Followed,
     /// Looks it up. A symlink is the result (lstat(2)).
     NotFollowed,
-    /// Does not look it up. This saves a request if the next operation creates, renames or removes the name.
+    /// Does not look it up. This saves a request if the next operation creates, renames or removes
+    /// the name.
     NotLookedUp,
 }
 
@@ -39,12 +40,14 @@ pub struct Location {
 }
 
 impl FileSystem {
-    /// Resolves a path from the root of the file system. It may contain `.`, `..` and symlinks. Slashes at the start
-    /// and at the end do not matter. Each directory on the way needs one request.
+    /// Resolves a path from the root of the file system. It may contain `.`, `..` and symlinks.
+    /// Slashes at the start and at the end do not matter. Each directory on the way needs one
+    /// request.
     ///
     /// # Errors
-    /// `NotFound` when a directory on the way does not exist; `NotDirectory`, `AccessDenied`, `TooManyLinks`;
-    /// `NotSupported` for a symlink to an absolute path, because that depends on where the file system is mounted.
+    /// `NotFound` when a directory on the way does not exist; `NotDirectory`, `AccessDenied`,
+    /// `TooManyLinks`; `NotSupported` for a symlink to an absolute path, because that depends on
+    /// where the file system is mounted.
     pub fn locate<'a>(
         &'a self,
         identity: &'a Identity,
@@ -64,10 +67,11 @@ impl FileSystem {
     }
 
     /// From now on, [`locate`](Self::locate) uses the names of directories again for this long.
-    /// This is for a client without leases that has one user: the rights to search these directories are not checked again.
+    /// This is for a client without leases that has one user: the rights to search these
+    /// directories are not checked again.
     ///
-    /// With `NotLookedUp`, the directory may have been removed. The next operation then returns `Stale`. Clear the names of the
-    /// [`cache`](Self::cache) after that, and try again.
+    /// With `NotLookedUp`, the directory may have been removed. The next operation then returns
+    /// `Stale`. Clear the names of the [`cache`](Self::cache) after that, and try again.
     pub fn remember_directories(&self, valid: Duration) {
         self.leases().trust_for(valid);
         self.parts

@@ -1,9 +1,10 @@
-//! Whole files that appear under their names when they are complete, with one request to a metadata server each
-//! (protocol TR7).
+//! Whole files that appear under their names when they are complete, with one request to a metadata
+//! server each (protocol TR7).
 //!
-//! A `Publisher` has a stock of files without names, which one request refills. Each of them has a session, and is removed
-//! when that ends. So a process that is killed leaves nothing behind. No other code knows these files, and they need no
-//! handles or buffers: the data goes straight to the chains.
+//! A `Publisher` has a stock of files without names, which one request refills. Each of them has a
+//! session, and is removed when that ends. So a process that is killed leaves nothing behind. No
+//! other code knows these files, and they need no handles or buffers: the data goes straight to the
+//! chains.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ use types::{
 use super::{create::NewMode, names::Changed};
 use crate::{FileSystem, operation};
 
-/// Older files of a stock are not used, because they have inherited the settings that their directory had then.
+/// Older files of a stock are not used, because they have inherited the settings that their
+/// directory had then.
 pub(crate) const STOCK_AGE_MAX: Duration = Duration::from_secs(10);
 /// Data is copied and sent in pieces of this size.
 const PIECE_BYTES: usize = 4 << 20;
@@ -74,8 +76,8 @@ impl FileSystem {
     /// Creates a file with this content. It gets its name when all of the content is on the chains.
     ///
     /// # Errors
-    /// `Exists`, `IsDirectory`, `AccessDenied`, `NotPermitted`, `NameTooLong`, `NoSpace`, `QuotaExceeded`; `Stale` when the directory was
-    /// removed.
+    /// `Exists`, `IsDirectory`, `AccessDenied`, `NotPermitted`, `NameTooLong`, `NoSpace`,
+    /// `QuotaExceeded`; `Stale` when the directory was removed.
     pub fn publish<'a>(
         &'a self,
         publisher: &'a Publisher,
@@ -95,7 +97,8 @@ impl FileSystem {
         })
     }
 
-    /// Removes the files that a publisher has in stock, in the background. `disconnect` waits for that.
+    /// Removes the files that a publisher has in stock, in the background. `disconnect` waits for
+    /// that.
     pub async fn discard_stock(&self, publisher: &Publisher) {
         for file in publisher.stock.lock().await.drain(..) {
             self.discard(publisher, &file);
@@ -116,7 +119,8 @@ impl FileSystem {
         if_taken: IfTaken,
     ) -> Result<(), Status> {
         let (identity, parent) = (&publisher.identity, publisher.directory);
-        // The wait for the stock counts. Otherwise the tasks would fail one after the other while no server answers.
+        // The wait for the stock counts. Otherwise the tasks would fail one after the other while
+        // no server answers.
         let file = operation::run(self.ctx.deadline()?, self.take_unnamed(publisher)).await?;
         let published = async {
             self.write_whole(&file.inode, content).await?;
@@ -149,7 +153,8 @@ impl FileSystem {
             .await
         };
         let published = published.await.map(drop);
-        // If the request has taken effect after all, the session has ended, and this changes nothing.
+        // If the request has taken effect after all, the session has ended, and this changes
+        // nothing.
         published.inspect_err(|_| self.discard(publisher, &file))
     }
 

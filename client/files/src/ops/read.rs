@@ -11,12 +11,12 @@ use types::status::{Status, StatusCode};
 use crate::{FileSystem, read::Freshness, tables::handles::HandleId};
 
 impl FileSystem {
-    /// Reads up to `length` bytes at `offset`. Returns fewer bytes at the end of the file, and `None` when there are
-    /// none.
+    /// Reads up to `length` bytes at `offset`. Returns fewer bytes at the end of the file, and
+    /// `None` when there are none.
     ///
     /// # Errors
-    /// `BadSession` when the handle is not open; `Stale` when the file was removed and its content is gone; `DataLost` when
-    /// the file has lost a chunk of the range.
+    /// `BadSession` when the handle is not open; `Stale` when the file was removed and its content
+    /// is gone; `DataLost` when the file has lost a chunk of the range.
     pub fn read<'a>(
         &'a self,
         handle: HandleId,
@@ -34,9 +34,10 @@ impl FileSystem {
         })
     }
 
-    /// Does the same as [`read`](Self::read) for a caller that does not know how long the file is now. If the range goes
-    /// beyond the end that is known here, the metadata server is asked for the length first, because another client may
-    /// have appended to the file. Also returns whether a part of the bytes lies in a hole.
+    /// Does the same as [`read`](Self::read) for a caller that does not know how long the file is
+    /// now. If the range goes beyond the end that is known here, the metadata server is asked for
+    /// the length first, because another client may have appended to the file. Also returns whether
+    /// a part of the bytes lies in a hole.
     ///
     /// # Errors
     /// As `read`.
@@ -64,9 +65,10 @@ impl FileSystem {
         })
     }
 
-    /// Does the same as [`read`](Self::read) for a [`PageCache`](crate::PageCache). This is faster for files that
-    /// are read in order, because the bytes may have been read ahead, up to a second ago. What was written by other
-    /// clients before the file was opened or locked here is always seen.
+    /// Does the same as [`read`](Self::read) for a [`PageCache`](crate::PageCache). This is faster
+    /// for files that are read in order, because the bytes may have been read ahead, up to a second
+    /// ago. What was written by other clients before the file was opened or locked here is always
+    /// seen.
     ///
     /// # Errors
     /// As `read`.

@@ -1,7 +1,7 @@
 //! Removes a directory with everything in it (protocol TR4).
 //!
-//! The metadata server removes a small tree with one request. Of a larger one, the client removes the files in the top
-//! directory, and treats each directory in it as another tree.
+//! The metadata server removes a small tree with one request. Of a larger one, the client removes
+//! the files in the top directory, and treats each directory in it as another tree.
 
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use types::{
@@ -31,15 +31,16 @@ enum Step {
 }
 
 impl FileSystem {
-    /// Removes a directory with everything in it. Symlinks are not followed. The user needs the same permissions as for
-    /// listing each directory and removing each name.
+    /// Removes a directory with everything in it. Symlinks are not followed. The user needs the
+    /// same permissions as for listing each directory and removing each name.
     ///
-    /// A small tree is removed completely or not at all. After an error, a part of a larger one may be gone. Files that
-    /// are open for reading here may lose their content. A large tree can take longer than one
-    /// [`operation`](Self::operation) may.
+    /// A small tree is removed completely or not at all. After an error, a part of a larger one may
+    /// be gone. Files that are open for reading here may lose their content. A large tree can take
+    /// longer than one [`operation`](Self::operation) may.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`, `AccessDenied`, `NotPermitted`; `NotEmpty` when another client adds names meanwhile.
+    /// `NotFound`, `NotDirectory`, `AccessDenied`, `NotPermitted`; `NotEmpty` when another client
+    /// adds names meanwhile.
     pub fn remove_tree<'a>(
         &'a self,
         identity: &'a Identity,
@@ -83,7 +84,8 @@ impl FileSystem {
         ])
     }
 
-    /// Removes the files of one page of a directory. Returns what is left to do, with the next step at the end.
+    /// Removes the files of one page of a directory. Returns what is left to do, with the next step
+    /// at the end.
     async fn empty_page(
         &self,
         identity: &Identity,

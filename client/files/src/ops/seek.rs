@@ -1,5 +1,5 @@
-//! Holes in files (lseek(2) with SEEK_DATA and SEEK_HOLE). A hole is a missing chunk. Zeros inside a chunk count as
-//! data.
+//! Holes in files (lseek(2) with SEEK_DATA and SEEK_HOLE). A hole is a missing chunk. Zeros inside
+//! a chunk count as data.
 
 use client::Layers;
 use futures::future::BoxFuture;
@@ -22,7 +22,8 @@ pub enum SeekTarget {
 }
 
 impl FileSystem {
-    /// The first offset of data or of a hole, from `offset` on. `None` when there is none before the end of the file.
+    /// The first offset of data or of a hole, from `offset` on. `None` when there is none before
+    /// the end of the file.
     ///
     /// This call takes a permit of the user by itself: the caller must not hold one.
     ///
@@ -38,7 +39,8 @@ impl FileSystem {
         Box::pin(async move {
             let file = self.ctx.files.get(inode);
             if let Some(file) = file.filter(|file| file.has_writers()) {
-                // What a program has changed through a mapping may be in the page cache only. Invalidating writes it back.
+                // What a program has changed through a mapping may be in the page cache only.
+                // Invalidating writes it back.
                 let written_back = self.ctx.invalidate_pages(identity.uid, inode);
                 operation::wait(self.env(), written_back).await?;
                 self.parts.writes.write_back(&file).await?;
@@ -57,7 +59,8 @@ impl FileSystem {
                 return Err(Status::new(StatusCode::InvalidArgument, message));
             };
             if file.data_set.is_some() || file.is_dense() {
-                // A missing chunk is fetched when a program reads it, or it is lost. Then a program that copies the file must get the error.
+                // A missing chunk is fetched when a program reads it, or it is lost. Then a program
+                // that copies the file must get the error.
                 return Ok(Some(match target {
                     SeekTarget::Data => offset,
                     SeekTarget::Hole => length,
@@ -68,7 +71,8 @@ impl FileSystem {
             let start = |index: u32| (u64::from(index) * u64::from(layout.chunk_size)).max(offset);
             if let Some(layers) = Layers::of(&file).filter(|_| file.has_layers()) {
                 let lengths = storage.visible_lengths(&layers).await?;
-                // The chunks of a layer that the file has lost meanwhile are missing. Data is always a right answer.
+                // The chunks of a layer that the file has lost meanwhile are missing. Data is
+                // always a right answer.
                 let is_same = layers.is_of(&self.existing(identity, inode).await?);
                 let has_data = |index: &u32| lengths.get(index).is_some_and(|length| *length > 0);
                 return Ok(match target {
@@ -85,7 +89,8 @@ impl FileSystem {
                     ),
                 });
             }
-            // Chunks are also missing when the file was removed. Then the call fails, as a read does.
+            // Chunks are also missing when the file was removed. Then the call fails, as a read
+            // does.
             match target {
                 SeekTarget::Data => {
                     let found = storage.next_chunk(inode, layout, first).await?;

@@ -1,4 +1,5 @@
-//! copy_file_range(2): a file gets the layers of another one, so that no data is copied (protocol LY11).
+//! copy_file_range(2): a file gets the layers of another one, so that no data is copied
+//! (protocol LY11).
 
 use std::ops::Range;
 
@@ -17,8 +18,9 @@ use crate::{
 };
 
 impl FileSystem {
-    /// Gives a range of `destination` the content of the same range of `source`. Returns how many bytes that are: fewer only at the end
-    /// of the source. `None` if the caller has to copy them, for example because the destination has other data, or the source is short.
+    /// Gives a range of `destination` the content of the same range of `source`. Returns how many
+    /// bytes that are: fewer only at the end of the source. `None` if the caller has to copy them,
+    /// for example because the destination has other data, or the source is short.
     ///
     /// # Errors
     /// `BadSession` when a handle is not open in the right way; `QuotaExceeded`; `Stale`.
@@ -43,7 +45,8 @@ impl FileSystem {
                 return Ok(None);
             }
             self.parts.writes.report_writes_for(&from).await?;
-            // Like a truncate, it must not be overtaken by later writes if the caller drops this call.
+            // Like a truncate, it must not be overtaken by later writes if the caller drops this
+            // call.
             let files = self.clone();
             let work = async move { files.share_open(from.file.inode, &to, range).await };
             self.ctx.run_to_end("share", work).await

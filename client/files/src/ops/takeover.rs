@@ -18,11 +18,13 @@ impl FileSystem {
         }
     }
 
-    /// Takes over from the previous process whose handover is in the options of the client. Must be called once, on the runtime, and
-    /// before anything else. `repeated` are the requests of the kernel that will be carried out again. `duplicates` are the
-    /// handles of [`duplicate`](Self::duplicate) that are still used, each with the first handle of its file.
+    /// Takes over from the previous process whose handover is in the options of the client. Must be
+    /// called once, on the runtime, and before anything else. `repeated` are the requests of the
+    /// kernel that will be carried out again. `duplicates` are the handles of
+    /// [`duplicate`](Self::duplicate) that are still used, each with the first handle of its file.
     ///
-    /// Returns the open files and directories. Their requests have to wait for [`until_resumed`](Self::until_resumed).
+    /// Returns the open files and directories. Their requests have to wait for
+    /// [`until_resumed`](Self::until_resumed).
     pub fn resume(
         &self,
         repeated: &BTreeSet<u64>,
@@ -48,7 +50,8 @@ impl FileSystem {
         Some(async move { drop(resuming.read().await) })
     }
 
-    /// Waits until everything is taken over from the previous process, whose buffers are not needed any more then.
+    /// Waits until everything is taken over from the previous process, whose buffers are not needed
+    /// any more then.
     pub async fn all_resumed(&self) {
         self.parts.takeover.all_resumed().await
     }

@@ -1,7 +1,7 @@
 //! Waits for the data of all files, and says which of it is not stored (protocol DU11).
 //!
-//! A close may leave data to the background, and then no descriptor is left through which a program could get an error. So the end of a
-//! client and syncfs(2) report it.
+//! A close may leave data to the background, and then no descriptor is left through which a program
+//! could get an error. So the end of a client and syncfs(2) report it.
 
 use std::{fmt, time::Duration};
 
@@ -40,8 +40,9 @@ impl fmt::Display for Unwritten {
 }
 
 impl FileSystem {
-    /// Waits until everything that was written through this client is on the chains, and the metadata server knows all lengths. Returns the
-    /// files for which this has failed within 60 s, and those with lost data that no [`sync`](Self::sync) has reported.
+    /// Waits until everything that was written through this client is on the chains, and the
+    /// metadata server knows all lengths. Returns the files for which this has failed within 60 s,
+    /// and those with lost data that no [`sync`](Self::sync) has reported.
     pub fn write_all(&self) -> BoxFuture<'_, Vec<Unwritten>> {
         Box::pin(async move {
             let mut unwritten = self.write_dirty_in_time().await;
@@ -100,8 +101,9 @@ impl FileSystem {
         written.filter_map(std::future::ready).collect().await
     }
 
-    /// The files with lost data that no `sync` has reported. Removed ones count only if their data was discarded after an interruption,
-    /// because another host may have moved them elsewhere without it (protocol DU3).
+    /// The files with lost data that no `sync` has reported. Removed ones count only if their data
+    /// was discarded after an interruption, because another host may have moved them elsewhere
+    /// without it (protocol DU3).
     fn lost(&self, failures: Vec<(InodeId, Status, bool)>) -> Vec<Unwritten> {
         failures
             .into_iter()

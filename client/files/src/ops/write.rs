@@ -20,8 +20,9 @@ use crate::{
 };
 
 impl FileSystem {
-    /// Does the same as [`write_behind`](Self::write_behind) if that needs no waiting. Returns `None` if it does, or if
-    /// the write would fail. Must be called on the runtime. `origin` is the operation that writes.
+    /// Does the same as [`write_behind`](Self::write_behind) if that needs no waiting. Returns
+    /// `None` if it does, or if the write would fail. Must be called on the runtime. `origin` is
+    /// the operation that writes.
     pub fn try_write_behind(
         &self,
         handle: HandleId,
@@ -34,7 +35,8 @@ impl FileSystem {
         if data.is_empty() || appends && origin.is_some_and(has_begun) {
             return None;
         }
-        // Before the check, so that what is buffered after the end of a lock counts as written under it.
+        // Before the check, so that what is buffered after the end of a lock counts as written
+        // under it.
         let losses = self.ctx.losses();
         let handle = self.ctx.writable(handle).ok()?;
         let range = offset..offset.saturating_add(data.len() as u64);
@@ -59,14 +61,16 @@ impl FileSystem {
         taken.ok().map(|()| data.len())
     }
 
-    /// Writes `data` at `offset`, or at the end of the file if the write `appends`. Returns when the bytes are in a
-    /// buffer of this process. They are on the chains within about 50 ms, unless storage nodes are away.
+    /// Writes `data` at `offset`, or at the end of the file if the write `appends`. Returns when
+    /// the bytes are in a buffer of this process. They are on the chains within about 50 ms, unless
+    /// storage nodes are away.
     ///
-    /// **If the process dies before that and none follows, the bytes are lost.** [`sync`](Self::sync) waits for the chains, and returns
-    /// the error if the bytes could not be written. So does [`flush`](Self::flush) if other clients may use the file.
+    /// **If the process dies before that and none follows, the bytes are lost.**
+    /// [`sync`](Self::sync) waits for the chains, and returns the error if the bytes could not be
+    /// written. So does [`flush`](Self::flush) if other clients may use the file.
     ///
-    /// If the buffer is full, this waits until there is space in it. If the disks are nearly full, this works like
-    /// [`write`](Self::write).
+    /// If the buffer is full, this waits until there is space in it. If the disks are nearly full,
+    /// this works like [`write`](Self::write).
     ///
     /// # Errors
     /// As `write`.
@@ -166,7 +170,8 @@ impl FileSystem {
         self.write(handle, offset, data.freeze(), options).await
     }
 
-    /// Does the same as [`write`](Self::write) for bytes that a program has changed through a mapping.
+    /// Does the same as [`write`](Self::write) for bytes that a program has changed through a
+    /// mapping.
     ///
     /// # Errors
     /// As `write`; `DataLost` if the changes may be older than what another client has written.
@@ -186,8 +191,9 @@ impl FileSystem {
         })
     }
 
-    /// Notes that something is lost that a program has changed through a mapping: the next `sync` and `flush` return the
-    /// error. Write such changes in an operation of [`begin_write_back`](Self::begin_write_back).
+    /// Notes that something is lost that a program has changed through a mapping: the next `sync`
+    /// and `flush` return the error. Write such changes in an operation of
+    /// [`begin_write_back`](Self::begin_write_back).
     pub fn lose_pages(&self, handle: HandleId, offset: u64, status: &Status) {
         if let Ok(open) = self.ctx.handles.file(handle) {
             let file = self.ctx.describe(open.file.inode);

@@ -55,7 +55,8 @@ impl FileSystem {
     /// Sets an extended attribute.
     ///
     /// # Errors
-    /// `Exists` or `NoAttribute` as `mode` says; `NotSupported`, `AccessDenied`, `NotPermitted`, `NoSpace`, `Stale`.
+    /// `Exists` or `NoAttribute` as `mode` says; `NotSupported`, `AccessDenied`, `NotPermitted`,
+    /// `NoSpace`, `Stale`.
     pub fn set_xattr<'a>(
         &'a self,
         identity: &'a Identity,

@@ -30,7 +30,8 @@ impl Prefetch {
         Arc::new(Self { ctx: ctx.clone() })
     }
 
-    /// Notes a lookup that needed a server, and may ask for more in the background. If that fails, programs ask for each name.
+    /// Notes a lookup that needed a server, and may ask for more in the background. If that fails,
+    /// programs ask for each name.
     pub(crate) fn prefetch_after(
         self: &Arc<Self>,
         Name { directory, name }: Name<'_>,

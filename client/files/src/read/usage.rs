@@ -1,4 +1,5 @@
-//! Tells the metadata server which files of cache directories are used, in batches and in the background (protocol TR6).
+//! Tells the metadata server which files of cache directories are used, in batches and in the
+//! background (protocol TR6).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

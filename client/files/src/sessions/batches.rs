@@ -1,7 +1,9 @@
-//! Ends the write sessions of files that were closed within a few milliseconds with one request (protocol L1). A program that writes many
-//! small files would otherwise cause one for each of them.
+//! Ends the write sessions of files that were closed within a few milliseconds with one request
+//! (protocol L1). A program that writes many small files would otherwise cause one for each of
+//! them.
 //!
-//! This is only for files that no other client uses without asking this one first (protocol LE10). Others might wait for the end.
+//! This is only for files that no other client uses without asking this one first (protocol LE10).
+//! Others might wait for the end.
 
 use common::sync::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -31,8 +33,8 @@ struct Ending {
 }
 
 impl Together {
-    /// Ends a session with the next request that `Sessions::end_together` sends. `None` if that failed, also if other sessions are the
-    /// reason: the session needs a request of its own.
+    /// Ends a session with the next request that `Sessions::end_together` sends. `None` if that
+    /// failed, also if other sessions are the reason: the session needs a request of its own.
     pub(crate) async fn end(&self, identity: &Identity, request: &CloseRequest) -> Option<Inode> {
         let (answer, answered) = oneshot::channel();
         self.waiting.lock().push(Ending {

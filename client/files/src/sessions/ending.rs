@@ -18,8 +18,8 @@ use crate::{
     tables::open_file::{HeldSession, OpenFile},
 };
 
-/// The maximum number of attempts to close a file. Each attempt lasts for the whole time limit of a request. After that
-/// the session stays until the client ends.
+/// The maximum number of attempts to close a file. Each attempt lasts for the whole time limit of a
+/// request. After that the session stays until the client ends.
 const CLOSES_MAX: u32 = 10;
 
 impl Sessions {
@@ -48,12 +48,12 @@ impl Sessions {
         });
     }
 
-    /// Ends a session, with the last report of its file if there is one. If a file is given, the caller holds its
-    /// exchange lock. Other sessions can end with the same request.
+    /// Ends a session, with the last report of its file if there is one. If a file is given, the
+    /// caller holds its exchange lock. Other sessions can end with the same request.
     ///
-    /// Repeated until it succeeds: while a session exists, the data of a removed file is kept and the length is only a
-    /// lower bound (protocol N6 and L2). A report that a truncate by another client has invalidated is not repeated:
-    /// the metadata server then asks the chains.
+    /// Repeated until it succeeds: while a session exists, the data of a removed file is kept and
+    /// the length is only a lower bound (protocol N6 and L2). A report that a truncate by another
+    /// client has invalidated is not repeated: the metadata server then asks the chains.
     pub(crate) async fn end_session(
         self: &Arc<Self>,
         identity: &Identity,
@@ -112,7 +112,8 @@ impl Sessions {
             Ok(inode) => {
                 if let (Some(file), Some(draft)) = (file, draft) {
                     if draft.is_missing_in(&inode) {
-                        // The session had ended before, because this client was cut off, and the user may have no right to write.
+                        // The session had ended before, because this client was cut off, and the
+                        // user may have no right to write.
                         return self.report_again(file, &draft).await;
                     }
                     if !self.may_show_later_changes(&draft, &inode) {
@@ -139,8 +140,9 @@ impl Sessions {
         true
     }
 
-    /// The result of a close is not stored, so the reply to a retry can show what others have changed since the first attempt. They cannot have
-    /// got ahead of that attempt unless this client was silent for a long time (protocol DU1).
+    /// The result of a close is not stored, so the reply to a retry can show what others have
+    /// changed since the first attempt. They cannot have got ahead of that attempt unless this
+    /// client was silent for a long time (protocol DU1).
     fn may_show_later_changes(&self, draft: &Draft, inode: &Inode) -> bool {
         draft.report.attributes.is_some_and(|deferred| {
             let age = self.ctx.env().wall().0.saturating_sub(deferred.changed_ns);
@@ -148,7 +150,8 @@ impl Sessions {
         })
     }
 
-    /// Reports the length of a file with another session, whatever the rights of the user are. Returns false if that fails.
+    /// Reports the length of a file with another session, whatever the rights of the user are.
+    /// Returns false if that fails.
     async fn report_again(self: &Arc<Self>, file: &OpenFile, draft: &Draft) -> bool {
         let (own, session) = (Identity::of_client(), self.ctx.new_session());
         // A write lease would move to this session, and end with it.

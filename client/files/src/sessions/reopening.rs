@@ -1,7 +1,8 @@
-//! Open files whose write session has ended although they are still open (`sessions`). Usually the program closes the
-//! last descriptor a moment later. If it does not, it may write again: a shell keeps the log open into which it lets one
-//! command after the other write. Then the file gets a new session soon, because only a session keeps the content if
-//! another client removes the file (protocol N6).
+//! Open files whose write session has ended although they are still open (`sessions`). Usually the
+//! program closes the last descriptor a moment later. If it does not, it may write again: a shell
+//! keeps the log open into which it lets one command after the other write. Then the file gets a
+//! new session soon, because only a session keeps the content if another client removes the file
+//! (protocol N6).
 
 use std::{
     collections::VecDeque,

@@ -1,4 +1,5 @@
-//! The closes that are still under way in the background. The metadata server can ask a client to finish them (protocol LE14).
+//! The closes that are still under way in the background. The metadata server can ask a client to
+//! finish them (protocol LE14).
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 

@@ -1,5 +1,5 @@
-//! Reads files of data sets, and counts what programs read of them (protocol DS5 and DS19). These files are like others, but their
-//! chunks may still be in a bucket.
+//! Reads files of data sets, and counts what programs read of them (protocol DS5 and DS19). These
+//! files are like others, but their chunks may still be in a bucket.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,10 +20,11 @@ use types::{
 
 use super::open_file::OpenFile;
 
-/// So many files are named in a report. The metadata server concludes from them which directories are in use (protocol DS11).
+/// So many files are named in a report. The metadata server concludes from them which directories
+/// are in use (protocol DS11).
 const SAMPLE: usize = 64;
-/// After a read has waited for the bucket in vain, reads of the same file do not wait for this long. The kernel repeats a failed read at once,
-/// so the program would wait twice.
+/// After a read has waited for the bucket in vain, reads of the same file do not wait for this
+/// long. The kernel repeats a failed read at once, so the program would wait twice.
 const REPEATED_WITHIN: Duration = Duration::from_secs(2);
 
 /// What programs have read of data sets since the last report.

@@ -1,10 +1,11 @@
 //! The position in a listing: translates entry numbers into the server's cursor, which is a name.
 //!
-//! Entry 0 is `.`, entry 1 is `..`, the others follow in the order of their names. A reader asks for the entries from
-//! number n on. It usually goes forward, or back a little because it used fewer entries than it was given. The stream
-//! keeps one page, and a reply never contains entries of two pages, so a reader that goes back a little finds its
-//! entries in the kept page. For longer jumps, the stream remembers the start of each page. As POSIX allows, names that
-//! were added or removed in the meantime may then be listed or not.
+//! Entry 0 is `.`, entry 1 is `..`, the others follow in the order of their names. A reader asks
+//! for the entries from number n on. It usually goes forward, or back a little because it used
+//! fewer entries than it was given. The stream keeps one page, and a reply never contains entries
+//! of two pages, so a reader that goes back a little finds its entries in the kept page. For longer
+//! jumps, the stream remembers the start of each page. As POSIX allows, names that were added or
+//! removed in the meantime may then be listed or not.
 
 use client::Since;
 use serde::{Deserialize, Serialize};
@@ -14,8 +15,8 @@ use types::{
     rpc::meta::{ReadDirEntry, ReadDirReply, ReadDirRequest},
 };
 
-/// The number of entries in the first page, which is short so that small directories are listed quickly, and in each
-/// later page.
+/// The number of entries in the first page, which is short so that small directories are listed
+/// quickly, and in each later page.
 const PAGE_FIRST: u32 = 256;
 const PAGE_LATER: u32 = 1024;
 /// `.` and `..`.
@@ -46,8 +47,8 @@ struct Page {
     since: Since,
 }
 
-/// A position as the next process finds it. It has the names of the page, because the numbers of entries are valid only together
-/// with them: other names may have been removed since.
+/// A position as the next process finds it. It has the names of the page, because the numbers of
+/// entries are valid only together with them: other names may have been removed since.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StreamRecord {
     inode: InodeId,
@@ -71,7 +72,8 @@ const KEPT_STARTS: usize = 16;
 pub(crate) enum Step {
     /// Fetch this page and pass it to `accept`.
     Fetch(ReadDirRequest),
-    /// The entry is loaded, or the directory ends before it: `entries` returns it and those after it.
+    /// The entry is loaded, or the directory ends before it: `entries` returns it and those after
+    /// it.
     Ready,
 }
 
@@ -109,7 +111,8 @@ impl DirStream {
     pub(crate) fn resume(kept: StreamRecord, since: Since) -> Self {
         let page = kept.page.map(|page| Page {
             first: page.first,
-            // They are missing, but fetching the page again would change the numbers of its entries.
+            // They are missing, but fetching the page again would change the numbers of its
+            // entries.
             attributes: true,
             reply: ReadDirReply {
                 entries: page
@@ -160,8 +163,8 @@ impl DirStream {
         })
     }
 
-    /// Takes the page that `step` wanted, and since when it is known. Returns false when the page has no entries, which ends the
-    /// listing.
+    /// Takes the page that `step` wanted, and since when it is known. Returns false when the page
+    /// has no entries, which ends the listing.
     pub(crate) fn accept(
         &mut self,
         request: &ReadDirRequest,
@@ -186,8 +189,8 @@ impl DirStream {
             after: last.name.clone(),
         });
         if self.starts.get(known + 1) != next.as_ref() {
-            // The page is new, or the directory has changed. So the stored starts of later pages are not valid any
-            // more.
+            // The page is new, or the directory has changed. So the stored starts of later pages
+            // are not valid any more.
             self.starts.truncate(known + 1);
             self.starts.extend(next);
         }

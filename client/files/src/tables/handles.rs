@@ -1,5 +1,6 @@
-//! Handles: the numbers of open files and directories. Numbers are never used twice, also not by the next process of this
-//! process, which finds the open files and directories in records (`FileRecord`, `DirectoryRecord`).
+//! Handles: the numbers of open files and directories. Numbers are never used twice, also not by
+//! the next process of this process, which finds the open files and directories in records
+//! (`FileRecord`, `DirectoryRecord`).
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +20,8 @@ pub enum Access {
     Write,
     /// Both.
     ReadWrite,
-    /// Running it as a program. This is reading, but needs the right to execute and not the right to read. The caller
-    /// has checked it.
+    /// Running it as a program. This is reading, but needs the right to execute and not the right
+    /// to read. The caller has checked it.
     Execute,
 }
 
@@ -53,7 +54,8 @@ use super::{
     write_errors::SeenErrors,
 };
 
-/// Identifies an open file or directory of a [`FileSystem`](crate::FileSystem), like a file descriptor in a process.
+/// Identifies an open file or directory of a [`FileSystem`](crate::FileSystem), like a file
+/// descriptor in a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HandleId(pub u64);
 
@@ -109,8 +111,8 @@ impl FileRecord {
 
 /// The state of the writer of an open file, for the next process.
 ///
-/// The lowest two bits are the kind of state, the next one says whether the file was closed, and the others are the seed of
-/// the session, or 0 for the session with which the file was opened.
+/// The lowest two bits are the kind of state, the next one says whether the file was closed, and
+/// the others are the seed of the session, or 0 for the session with which the file was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WriterState(u64);
 
@@ -394,7 +396,8 @@ impl Handles {
         }
     }
 
-    /// Removes every handle, and refuses to add files from now on. Returns the handles of files, each once.
+    /// Removes every handle, and refuses to add files from now on. Returns the handles of files,
+    /// each once.
     pub(crate) fn remove_all(&self) -> Vec<Arc<FileHandle>> {
         let open = {
             let mut table = self.table.lock();

@@ -1,10 +1,12 @@
 //! The content of small files that this client has just written and closed (protocol BA8).
 //!
-//! The kernel drops the pages of a file when its modification time changes, which each write causes. So a program that reads what another one has
-//! just written would ask a storage node. An entry replaces these pages, and is used once.
+//! The kernel drops the pages of a file when its modification time changes, which each write
+//! causes. So a program that reads what another one has just written would ask a storage node. An
+//! entry replaces these pages, and is used once.
 //!
-//! An entry is made when one update has written the whole file under a write lease. It becomes valid if that lease and that content last until the
-//! server has closed the file. It is used only while a lease shows that the file is as this close has left it.
+//! An entry is made when one update has written the whole file under a write lease. It becomes
+//! valid if that lease and that content last until the server has closed the file. It is used only
+//! while a lease shows that the file is as this close has left it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,7 @@
-//! Which locks were taken through this client, so that they end with the process or the open file that took them. Also
-//! tells whether locks have ended because the client was cut off from the cluster. What was written under them must not
-//! reach the chains any more. `managed` has the locks that no server knows.
+//! Which locks were taken through this client, so that they end with the process or the open file
+//! that took them. Also tells whether locks have ended because the client was cut off from the
+//! cluster. What was written under them must not reach the chains any more. `managed` has the locks
+//! that no server knows.
 
 mod managed;
 mod unanswered;
@@ -28,7 +29,8 @@ pub(crate) type OwnerOnFile = (InodeId, LockOwner);
 #[derive(Debug, Default)]
 pub(crate) struct LockTable {
     table: Mutex<Table>,
-    /// Notified when locks were released that this client manages, or when it does not manage those of a file any more.
+    /// Notified when locks were released that this client manages, or when it does not manage those
+    /// of a file any more.
     pub(crate) released: Notify,
 }
 
@@ -45,8 +47,8 @@ struct Table {
     unlocking: BTreeMap<InodeId, usize>,
     /// The number of the last request for a lock.
     requests: u64,
-    /// Holders whose locks are being released. The kernel uses the number of an owner again, possibly at once for the
-    /// next open file.
+    /// Holders whose locks are being released. The kernel uses the number of an owner again,
+    /// possibly at once for the next open file.
     ending: BTreeMap<OwnerOnFile, HandoverRecord>,
     /// Those of them that `take_ending` must not return any more.
     releasing: BTreeSet<OwnerOnFile>,
@@ -95,7 +97,8 @@ struct HeldLocks {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Held {
     locks: OwnedLocks,
-    /// What `SessionClock::losses` returned when the oldest of them, or of the unanswered ones, was requested.
+    /// What `SessionClock::losses` returned when the oldest of them, or of the unanswered ones, was
+    /// requested.
     losses: u64,
 }
 
@@ -155,7 +158,8 @@ impl LockTable {
         }
     }
 
-    /// What `SessionClock::losses` returned when the oldest lock of a file was requested. `None` if it is not locked.
+    /// What `SessionClock::losses` returned when the oldest lock of a file was requested. `None` if
+    /// it is not locked.
     pub(crate) fn losses(&self, inode: InodeId) -> Option<u64> {
         let table = self.table.lock();
         table.locks(inode).map(|held| held.losses).min()
@@ -167,8 +171,9 @@ impl LockTable {
         table.holders.keys().map(|(inode, _)| *inode).collect()
     }
 
-    /// When this process has taken over the locks of another one: returns the holders whose locks were being released, and
-    /// those none of whose handles is open. The caller releases their locks.
+    /// When this process has taken over the locks of another one: returns the holders whose locks
+    /// were being released, and those none of whose handles is open. The caller releases their
+    /// locks.
     pub(crate) fn end_closed(
         &self,
         is_open: impl Fn(HandleId) -> bool,
@@ -196,8 +201,8 @@ impl LockTable {
         left
     }
 
-    /// Keeps a lock that this client takes for itself, so that the next process releases it. The lock counts until the result is
-    /// dropped.
+    /// Keeps a lock that this client takes for itself, so that the next process releases it. The
+    /// lock counts until the result is dropped.
     pub(crate) fn keep_own(&self, holder: OwnerOnFile) -> HandoverRecord {
         let locks = LocksRecord {
             holder,
@@ -209,8 +214,8 @@ impl LockTable {
         self.table.lock().handover.keep(Kind::Locks, &locks)
     }
 
-    /// Notes that a holder requests a lock from the server. `losses` is what `SessionClock::losses` returns now. Returns `None` if this
-    /// client decides about the lock.
+    /// Notes that a holder requests a lock from the server. `losses` is what `SessionClock::losses`
+    /// returns now. Returns `None` if this client decides about the lock.
     pub(crate) fn request(
         &self,
         holder: OwnerOnFile,
@@ -228,7 +233,8 @@ impl LockTable {
         }))
     }
 
-    /// Notes that the server has given a lock to a holder, which may have closed another handle of the file since its request.
+    /// Notes that the server has given a lock to a holder, which may have closed another handle of
+    /// the file since its request.
     pub(crate) fn taken(
         &self,
         holder: OwnerOnFile,
@@ -273,9 +279,9 @@ impl LockTable {
         table.locks(inode).next().is_some()
     }
 
-    /// Whether a lock of the file has ended that was taken through this client, because its session was not renewed in
-    /// time, and the holder has not released it. It may use the file through any handle. `losses` returns what
-    /// `SessionClock::losses` returns now.
+    /// Whether a lock of the file has ended that was taken through this client, because its session
+    /// was not renewed in time, and the holder has not released it. It may use the file through any
+    /// handle. `losses` returns what `SessionClock::losses` returns now.
     pub(crate) fn has_lost(&self, inode: InodeId, losses: impl FnOnce() -> u64) -> bool {
         let table = self.table.lock();
         let mut locks = table.locks(inode).peekable();
@@ -299,16 +305,16 @@ impl LockTable {
         table.holders.get(&holder).map(|held| held.last_request)
     }
 
-    /// Notes that a holder has closed the file. Returns true if it may have locks: then the caller releases them and
-    /// calls `ended`.
+    /// Notes that a holder has closed the file. Returns true if it may have locks: then the caller
+    /// releases them and calls `ended`.
     pub(crate) fn end(&self, holder: OwnerOnFile) -> bool {
         let must_release = self.table.lock().end(holder);
         self.released.notify_waiters();
         must_release
     }
 
-    /// Notes that a handle is closed. Returns the holders that locked through no other handle: the caller releases
-    /// their locks.
+    /// Notes that a handle is closed. Returns the holders that locked through no other handle: the
+    /// caller releases their locks.
     pub(crate) fn end_handle(&self, handle: HandleId) -> Vec<OwnerOnFile> {
         let table = &mut *self.table.lock();
         let mut left = Vec::new();
@@ -352,7 +358,8 @@ impl LockTable {
         table.ended += 1;
     }
 
-    /// How many holders had closed a file and have lost their locks. `None` while this is under way for a file.
+    /// How many holders had closed a file and have lost their locks. `None` while this is under way
+    /// for a file.
     pub(crate) fn ended_before(&self, inode: InodeId) -> Option<u64> {
         let table = self.table.lock();
         let all = (inode, LockOwner(0))..=(inode, LockOwner(u64::MAX));
@@ -360,8 +367,8 @@ impl LockTable {
         is_quiet.then_some(table.ended)
     }
 
-    /// Takes over the locks of this holder that are still to be released, with the duty to release them. Returns nothing if there are
-    /// none, or if their release has begun.
+    /// Takes over the locks of this holder that are still to be released, with the duty to release
+    /// them. Returns nothing if there are none, or if their release has begun.
     pub(crate) fn take_ending(&self, holder: OwnerOnFile) -> Option<HandoverRecord> {
         let table = &mut *self.table.lock();
         if table.releasing.contains(&holder) {
@@ -371,8 +378,9 @@ impl LockTable {
         }
     }
 
-    /// Notes that the locks of this holder are being released, and that `take_ending` cannot return them any more. Returns false if that has
-    /// happened already. The caller releases them and calls `ended`.
+    /// Notes that the locks of this holder are being released, and that `take_ending` cannot return
+    /// them any more. Returns false if that has happened already. The caller releases them and
+    /// calls `ended`.
     pub(crate) fn begin_release(&self, holder: OwnerOnFile) -> bool {
         let table = &mut *self.table.lock();
         table.ending.contains_key(&holder) && table.releasing.insert(holder)
@@ -385,7 +393,8 @@ impl LockTable {
 }
 
 impl Table {
-    /// Returns whether the caller has to release the locks of a holder. The next process finds them until they are released.
+    /// Returns whether the caller has to release the locks of a holder. The next process finds them
+    /// until they are released.
     fn end(&mut self, holder: OwnerOnFile) -> bool {
         let Some(held) = self.holders.remove(&holder) else {
             return false;
@@ -509,7 +518,8 @@ mod tests {
         LockTable::new(&Handover::take_over(memory, Vec::new()).unwrap())
     }
 
-    /// Protocol HD3. Two programs have asked for the same lock, and the server has given it to the second one.
+    /// Protocol HD3. Two programs have asked for the same lock, and the server has given it to the
+    /// second one.
     #[test]
     fn only_the_server_answers_the_requests_of_the_previous_process() {
         let (file, handle, wanted) = (InodeId(5), HandleId(1), lock(0, 9));

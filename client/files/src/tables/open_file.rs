@@ -1,11 +1,13 @@
-//! The files that are open in this process: the buffer and the locks of each. What is known of its length is in `cache::inode`.
+//! The files that are open in this process: the buffer and the locks of each. What is known of its
+//! length is in `cache::inode`.
 //!
-//! There is one `OpenFile` per inode, shared by all its handles, so that one handle reads what another wrote. It lives
-//! until its last handle is closed at the metadata server too.
+//! There is one `OpenFile` per inode, shared by all its handles, so that one handle reads what
+//! another wrote. It lives until its last handle is closed at the metadata server too.
 //!
-//! Locks, taken in this order: `FileHandle::writer`, then `truncation` (writes share it, a truncate holds it alone),
-//! `exchange` (held during each request to the metadata server about this file, so that answers arrive in the order of
-//! the requests), then the state, which is never held across an await.
+//! Locks, taken in this order: `FileHandle::writer`, then `truncation` (writes share it, a truncate
+//! holds it alone), `exchange` (held during each request to the metadata server about this file, so
+//! that answers arrive in the order of the requests), then the state, which is never held across an
+//! await.
 
 mod filled;
 mod holds;
@@ -54,7 +56,8 @@ pub(crate) struct OpenFile {
     pub(crate) layer_state: layers::LayerState,
     /// Locked by an append that touches the border between two chunks.
     pub(crate) border: Arc<tokio::sync::Mutex<()>>,
-    /// What was written and is not on the chains yet. Locked before the state, never across an await.
+    /// What was written and is not on the chains yet. Locked before the state, never across an
+    /// await.
     pub(crate) buffer: Mutex<WriteBuffer>,
     /// Notified when bytes have left the buffer.
     pub(crate) progress: Notify,
@@ -70,7 +73,8 @@ pub(crate) struct OpenFile {
     pub(crate) used: Mutex<Instant>,
     /// The number of the handle of which a program has last closed a descriptor, and when.
     pub(crate) flushed: Mutex<Option<(u64, Instant)>>,
-    /// Programs have changed no page through a mapping before this time that the page cache has not written back.
+    /// Programs have changed no page through a mapping before this time that the page cache has not
+    /// written back.
     pub(crate) pages_clean: Mutex<Instant>,
     /// A program has closed the file, and the metadata server may not know of all its writes.
     pub(crate) owes_report: AtomicBool,
@@ -78,7 +82,8 @@ pub(crate) struct OpenFile {
     pub(crate) wants_report: AtomicBool,
     /// A task does this.
     pub(crate) is_reporting: AtomicBool,
-    /// The last attempt to send buffered data has failed because the key of this client is not accepted, and the next has not begun.
+    /// The last attempt to send buffered data has failed because the key of this client is not
+    /// accepted, and the next has not begun.
     pub(crate) is_unlisted: AtomicBool,
     /// The handles that programs have not closed.
     pub(crate) handles: AtomicUsize,
@@ -145,7 +150,8 @@ impl OpenFile {
         self.attribute(Inode::clone)
     }
 
-    /// Takes over attributes from the metadata server of which it is unknown when they were asked for.
+    /// Takes over attributes from the metadata server of which it is unknown when they were asked
+    /// for.
     pub(crate) fn learn(&self, inode: &Inode) {
         self.state.apply(|state| state.learn(inode, None));
     }
@@ -210,7 +216,8 @@ impl OpenFile {
             .filter(|_| self.attribute(|inode| inode.nlink == 0))
     }
 
-    /// Refuses a write that the flags of the file do not allow (protocol N10). The metadata server does not see writes.
+    /// Refuses a write that the flags of the file do not allow (protocol N10). The metadata server
+    /// does not see writes.
     pub(crate) fn check_flags(&self, appends: bool) -> Result<(), Status> {
         if self.attribute(|inode| inode.flags.allow_write(appends)) {
             return Ok(());
@@ -219,7 +226,8 @@ impl OpenFile {
         Err(Status::new(StatusCode::NotPermitted, message).refused())
     }
 
-    /// Fails for every writer of a file that is lost, not only for the one whose report was refused.
+    /// Fails for every writer of a file that is lost, not only for the one whose report was
+    /// refused.
     ///
     /// # Errors
     /// `Stale` when the metadata server no longer has the file, for example because this client
@@ -275,8 +283,8 @@ impl OpenFile {
         self.state.get(InodeState::truncate_version)
     }
 
-    /// Whether a write at `offset` skips the end of a chunk, or may fill a hole. The writer asks before the write, and calls
-    /// `changed_holes` after it.
+    /// Whether a write at `offset` skips the end of a chunk, or may fill a hole. The writer asks
+    /// before the write, and calls `changed_holes` after it.
     pub(crate) fn changes_holes(&self, offset: u64) -> bool {
         let size = u64::from(self.layout.chunk_size.max(1));
         offset - offset % size > self.length()
@@ -284,8 +292,9 @@ impl OpenFile {
             || self.may_fill_new_hole(offset)
     }
 
-    /// Whether a write may fill a hole that the attributes do not show yet, such as its own place after a later write has overtaken it. A
-    /// count would then lack its data. Only a quota or a cache is worth another count for that.
+    /// Whether a write may fill a hole that the attributes do not show yet, such as its own place
+    /// after a later write has overtaken it. A count would then lack its data. Only a quota or a
+    /// cache is worth another count for that.
     pub(crate) fn may_fill_new_hole(&self, offset: u64) -> bool {
         self.state.get(InodeState::had_holes) && offset < self.length() && self.counted().is_some()
     }
@@ -304,19 +313,20 @@ impl OpenFile {
         buffer.changes_holes || !buffer.is_empty() && version != self.truncate_version()
     }
 
-    /// Whether chunks hold all bytes that are not buffered, as far as this client knows (protocol DU10).
+    /// Whether chunks hold all bytes that are not buffered, as far as this client knows
+    /// (protocol DU10).
     pub(crate) fn seems_dense(&self) -> bool {
         !self.buffer_changes_holes() && self.state.get(InodeState::is_dense)
     }
 
-    /// Whether the file may have other holes than before. The metadata server counts them when the last session ends, and programs look for
-    /// the result.
+    /// Whether the file may have other holes than before. The metadata server counts them when the
+    /// last session ends, and programs look for the result.
     pub(crate) fn has_new_holes(&self) -> bool {
         self.state.get(InodeState::had_holes) || self.buffer.lock().changes_holes
     }
 
-    /// The last known attributes, without a name, of a file that was removed by another client. `None` if it was
-    /// written here: that data is lost.
+    /// The last known attributes, without a name, of a file that was removed by another client.
+    /// `None` if it was written here: that data is lost.
     pub(crate) fn unlinked(&self) -> Option<Inode> {
         let is_lost = self
             .state
@@ -327,7 +337,8 @@ impl OpenFile {
         })
     }
 
-    /// Whether the durable length covers everything that was written. The caller knows that no other client has cut the file.
+    /// Whether the durable length covers everything that was written. The caller knows that no
+    /// other client has cut the file.
     pub(crate) fn has_durable_length(&self) -> bool {
         let end = self.length();
         self.state.get(|state| state.is_durable_up_to(end))

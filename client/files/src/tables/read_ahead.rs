@@ -1,35 +1,40 @@
-//! Read-ahead: fetches what programs will probably read next, so that it is here when the page cache asks for it.
+//! Read-ahead: fetches what programs will probably read next, so that it is here when the page
+//! cache asks for it.
 //!
-//! `pattern` decides what to fetch. `fetched` keeps the fetched data of one file. A read that needs data which is being
-//! fetched waits for it. If a fetch fails, the read asks the storage nodes itself.
+//! `pattern` decides what to fetch. `fetched` keeps the fetched data of one file. A read that needs
+//! data which is being fetched waits for it. If a fetch fails, the read asks the storage nodes
+//! itself.
 //!
 //! # How old the data may be
 //!
-//! Fetched data is a part of the page cache above the file layer: it can be older than what another client has written
-//! since. So the rules for cached pages apply to it (protocol F2 and L7), and one more: no read gets data whose fetch
-//! began more than [1 s] before the read.
+//! Fetched data is a part of the page cache above the file layer: it can be older than what another
+//! client has written since. So the rules for cached pages apply to it (protocol F2 and L7), and
+//! one more: no read gets data whose fetch began more than [1 s] before the read.
 //!
-//! 1. *Only reads that fill a page cache get it.* Such a read may happen long before a program uses the page, so the
-//!    program cannot expect newer data. Reads that bypass the page cache (O_DIRECT, O_APPEND) and programs that use the
-//!    file layer directly always get what is on the chains.
-//! 2. *Open and lock.* Each open, and each invalidation of the page cache (which every lock causes), forgets what was
-//!    fetched before it, also the fetches under way. This happens before the pages are dropped, so they cannot be
-//!    filled with old data again.
-//! 3. *Writes of this client.* `OpenFile::wrote` changes the version of the content after the chains have acknowledged
-//!    the bytes, and before the write returns or the bytes leave a buffer from which reads get them. All data of other
-//!    versions is forgotten, so a fetch that began before the end of a write is never used after it.
-//! 4. *Truncates and changes by other clients.* The kernel drops its pages when it learns that a file was changed. The
-//!    attributes that tell it are noted in `OpenFile` first, and this changes the version too.
+//! 1. *Only reads that fill a page cache get it.* Such a read may happen long before a program uses
+//!    the page, so the program cannot expect newer data. Reads that bypass the page cache
+//!    (O_DIRECT, O_APPEND) and programs that use the file layer directly always get what is on the
+//!    chains.
+//! 2. *Open and lock.* Each open, and each invalidation of the page cache (which every lock
+//!    causes), forgets what was fetched before it, also the fetches under way. This happens before
+//!    the pages are dropped, so they cannot be filled with old data again.
+//! 3. *Writes of this client.* `OpenFile::wrote` changes the version of the content after the
+//!    chains have acknowledged the bytes, and before the write returns or the bytes leave a buffer
+//!    from which reads get them. All data of other versions is forgotten, so a fetch that began
+//!    before the end of a write is never used after it.
+//! 4. *Truncates and changes by other clients.* The kernel drops its pages when it learns that a
+//!    file was changed. The attributes that tell it are noted in `OpenFile` first, and this changes
+//!    the version too.
 //!
-//! A file that is written all the time is hardly fetched, because each change also starts the search for a pattern
-//! anew.
+//! A file that is written all the time is hardly fetched, because each change also starts the
+//! search for a pattern anew.
 //!
 //! # Memory
 //!
-//! Fetched data has a limit for each file and for all together. It is freed when it is read, and after [1 s] if it is
-//! not. When the memory is used up, the data of the file that was not read for the longest time is dropped. Reads of
-//! programs need none of this memory and never wait for it. Nothing is fetched while all storage permits of the user
-//! are taken.
+//! Fetched data has a limit for each file and for all together. It is freed when it is read, and
+//! after [1 s] if it is not. When the memory is used up, the data of the file that was not read for
+//! the longest time is dropped. Reads of programs need none of this memory and never wait for it.
+//! Nothing is fetched while all storage permits of the user are taken.
 
 mod fetched;
 mod pattern;
@@ -69,8 +74,8 @@ const FILES_MAX: usize = 4096;
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// How often old data and idle files are looked for, while there are any.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// Data that is used within this time shows that more can be fetched. It is much less than `AGE_MAX`, so that slow
-/// programs get their data before it is too old.
+/// Data that is used within this time shows that more can be fetched. It is much less than
+/// `AGE_MAX`, so that slow programs get their data before it is too old.
 const SOON: Duration = Duration::from_millis(250);
 /// Data of a file that was read within this time is not dropped in favour of another file.
 const IN_USE: Duration = Duration::from_millis(100);
@@ -151,7 +156,8 @@ impl Drop for Fetch {
 }
 
 impl Files {
-    /// Drops the data of the file that was not read for the longest time. Returns false when there is none to drop.
+    /// Drops the data of the file that was not read for the longest time. Returns false when there
+    /// is none to drop.
     fn make_space(&mut self, now: Instant) -> bool {
         let files = self.observed.values_mut();
         let unused =
@@ -263,7 +269,8 @@ impl Table {
         !files.observed.is_empty() && !std::mem::replace(&mut files.is_swept, true)
     }
 
-    /// Drops data that is too old, and files that are not read any more. Returns false when no file is left.
+    /// Drops data that is too old, and files that are not read any more. Returns false when no file
+    /// is left.
     fn drop_old(&self, now: Instant) -> bool {
         let mut files = self.files.lock();
         files.observed.retain(|_, file| {
@@ -307,8 +314,8 @@ impl ReadAhead {
         let _forgotten = self.table.files.lock().observed.remove(&inode);
     }
 
-    /// The data of a range that is not empty, if all of it was fetched. Also starts to fetch what follows it, if the
-    /// caller `may_fetch`.
+    /// The data of a range that is not empty, if all of it was fetched. Also starts to fetch what
+    /// follows it, if the caller `may_fetch`.
     ///
     /// # Errors
     /// When the operation reaches its time limit while it waits for a fetch.
@@ -367,8 +374,8 @@ impl ReadAhead {
                     metrics::fetched(length);
                     fetch.complete(buf, client.env.now());
                 }
-                // A hole, lost data, or chunks that another client removes at this moment to write the file again. A read
-                // finds out which, by asking for the attributes at once.
+                // A hole, lost data, or chunks that another client removes at this moment to write
+                // the file again. A read finds out which, by asking for the attributes at once.
                 Ok(Found::Short | Found::NotAll) => {}
                 Err(status) => {
                     tracing::debug!(inode = file.inode.0, offset = range.start, %status, "read-ahead");

@@ -1,15 +1,16 @@
 //! The files that were closed at the metadata server a moment ago.
 //!
-//! A close ends in the background, and may change the length or the used space. The answer to a request that was sent
-//! before this end can have the old values, although the program has closed the file long ago.
+//! A close ends in the background, and may change the length or the used space. The answer to a
+//! request that was sent before this end can have the old values, although the program has closed
+//! the file long ago.
 
 use std::collections::VecDeque;
 
 use common::sync::Mutex;
 use types::id::InodeId;
 
-/// The number of closes that are remembered. If there were more since a request was sent, its answer counts as
-/// outdated.
+/// The number of closes that are remembered. If there were more since a request was sent, its
+/// answer counts as outdated.
 const REMEMBERED: usize = 1024;
 
 /// The files whose close has just ended, so that older answers about them are not trusted.

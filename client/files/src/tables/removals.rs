@@ -1,7 +1,8 @@
-//! The requests of this client that may remove the last name of a file, while they are under way (protocol DU8).
+//! The requests of this client that may remove the last name of a file, while they are under way
+//! (protocol DU8).
 //!
-//! Such a request lists the files that are open when it is sent. **A file that is opened after that is not kept.** So such an open waits
-//! for the result, and fails if the file is gone.
+//! Such a request lists the files that are open when it is sent. **A file that is opened after that
+//! is not kept.** So such an open waits for the result, and fails if the file is gone.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
@@ -61,7 +62,8 @@ impl Removals {
         }
     }
 
-    /// Waits for the requests that can remove a file which has just been opened. Later requests list the file.
+    /// Waits for the requests that can remove a file which has just been opened. Later requests
+    /// list the file.
     pub(crate) async fn until_ended(&self, inode: InodeId) {
         let last = self.under_way.lock().last;
         loop {

@@ -1,7 +1,8 @@
 //! Admission control: no user can stop the operations of the others.
 //!
-//! Each user (`Tenant`) has a number of permits for operations that need storage nodes, and as many for those that need metadata
-//! servers only. An operation without a permit waits in memory, and others continue.
+//! Each user (`Tenant`) has a number of permits for operations that need storage nodes, and as many
+//! for those that need metadata servers only. An operation without a permit waits in memory, and
+//! others continue.
 
 use std::{
     collections::BTreeMap,
@@ -17,8 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::background::{Background, Counted};
 use crate::cache::Tenant;
 
-/// Memory for data that programs write. Writes that wait for memory continue when others have ended, which they do at
-/// their time limit at the latest.
+/// Memory for data that programs write. Writes that wait for memory continue when others have
+/// ended, which they do at their time limit at the latest.
 const DATA_BYTES_MAX: usize = 1 << 30;
 /// Memory for data that programs read.
 const READ_BYTES_MAX: usize = 512 << 20;
@@ -126,7 +127,8 @@ fn pages(bytes: usize, max: usize) -> u32 {
     u32::try_from(pages).expect("the limits have fewer pages than a u32 counts")
 }
 
-/// The same number of permits for each user. A user without free permits waits, and other users do not.
+/// The same number of permits for each user. A user without free permits waits, and other users do
+/// not.
 #[derive(Debug)]
 pub struct UserPermits {
     max: usize,

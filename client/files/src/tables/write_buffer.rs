@@ -1,17 +1,20 @@
-//! The bytes of one file that programs have written and that are not on the chains yet: which bytes wait, which are
-//! being sent, and what has to be sent next. This module does no I/O and has no clock (`write` has both).
+//! The bytes of one file that programs have written and that are not on the chains yet: which bytes
+//! wait, which are being sent, and what has to be sent next. This module does no I/O and has no
+//! clock (`write` has both).
 //!
-//! The file is divided into segments, which never span two chunks. The bytes of a segment are sent in one batch, and
-//! the next batch of the same segment is sent only after the chains have acknowledged the previous one. So two writes
-//! to the same byte always reach the chains in the order of the programs. Segments are independent of each other.
+//! The file is divided into segments, which never span two chunks. The bytes of a segment are sent
+//! in one batch, and the next batch of the same segment is sent only after the chains have
+//! acknowledged the previous one. So two writes to the same byte always reach the chains in the
+//! order of the programs. Segments are independent of each other.
 //!
-//! Only the bytes that programs have written are sent. Two clients that write different bytes of one chunk never
-//! overwrite each other's.
+//! Only the bytes that programs have written are sent. Two clients that write different bytes of
+//! one chunk never overwrite each other's.
 //!
-//! Appended bytes have no position until the chains have taken them, so they are a segment of their own. A buffer never
-//! holds appended bytes and others at the same time (`accepts`).
+//! Appended bytes have no position until the chains have taken them, so they are a segment of their
+//! own. A buffer never holds appended bytes and others at the same time (`accepts`).
 //!
-//! If another process takes over the mount, it finds the bytes (`RunRecord`): they lie in memory that it can read.
+//! If another process takes over the mount, it finds the bytes (`RunRecord`): they lie in memory
+//! that it can read.
 
 mod record;
 mod segment;
@@ -42,7 +45,8 @@ const AGE_MAX: Duration = Duration::from_millis(40);
 const SENDING_BYTES_MAX: usize = 16 << 20;
 /// Segments of one file that are being sent at a time.
 const SENDING_MAX: usize = 128;
-/// A buffer that grows beyond this gets the memory for all of its segment at once, so that its bytes are copied rarely.
+/// A buffer that grows beyond this gets the memory for all of its segment at once, so that its
+/// bytes are copied rarely.
 const SMALL_BYTES: usize = 64 << 10;
 
 /// Where the bytes of a file are buffered.
@@ -69,7 +73,8 @@ pub(crate) enum SegmentId {
 pub(crate) enum Reason {
     /// The segment is complete, or a program waits.
     Now,
-    /// The bytes were old enough. Other clients may be waiting to read them, so their length is reported as well.
+    /// The bytes were old enough. Other clients may be waiting to read them, so their length is
+    /// reported as well.
     Age,
 }
 
@@ -82,7 +87,8 @@ pub(crate) struct Batch {
     pub(crate) written: Instant,
     /// All of them were certainly written under the write lease.
     pub(crate) is_leased: bool,
-    /// Bytes with their offsets in the file. For appended bytes, the offset is where the program assumed the end.
+    /// Bytes with their offsets in the file. For appended bytes, the offset is where the program
+    /// assumed the end.
     pub(crate) runs: Vec<(u64, SharedBuf)>,
     /// The record of each run, which is valid until `WriteBuffer::sent`.
     pub(crate) records: Vec<Arc<HandoverRecord>>,
@@ -93,10 +99,11 @@ pub(crate) struct Batch {
 pub(crate) struct WriteBuffer {
     segment_bytes: u64,
     segments: BTreeMap<SegmentId, Segment>,
-    /// Segments whose waiting bytes have to be sent, in the order in which this was decided. A segment that is being
-    /// sent is not among them.
+    /// Segments whose waiting bytes have to be sent, in the order in which this was decided. A
+    /// segment that is being sent is not among them.
     ready: VecDeque<SegmentId>,
-    /// The oldest write of each batch that is being sent or waits, by its number. So they are also in order of time.
+    /// The oldest write of each batch that is being sent or waits, by its number. So they are also
+    /// in order of time.
     oldest: BTreeSet<(u64, SegmentId)>,
     sending: usize,
     sending_bytes: usize,
@@ -172,7 +179,8 @@ struct Run {
     buf: RegisteredBuf,
     /// How much of the buffer is used.
     length: usize,
-    /// All bytes were certainly written under the write lease. Never set for appended bytes, which replace nothing.
+    /// All bytes were certainly written under the write lease. Never set for appended bytes, which
+    /// replace nothing.
     is_leased: bool,
 }
 
@@ -307,7 +315,8 @@ impl WriteBuffer {
         last.map_or(0, |(_, segment)| segment.end())
     }
 
-    /// Whether `write` or `append` can take `bytes` more bytes, as far as the kind of bytes matters.
+    /// Whether `write` or `append` can take `bytes` more bytes, as far as the kind of bytes
+    /// matters.
     pub(crate) fn accepts(&self, bytes: usize, appends: bool) -> bool {
         match (appends, self.segments.get(&SegmentId::End)) {
             (true, None) => self.is_empty() && bytes <= SEGMENT_BYTES_MAX as usize,
@@ -365,8 +374,8 @@ impl WriteBuffer {
         }
     }
 
-    /// Takes bytes for the end of the file. The program assumes that they start at `offset`. Returns whether the next process finds
-    /// them.
+    /// Takes bytes for the end of the file. The program assumes that they start at `offset`.
+    /// Returns whether the next process finds them.
     pub(crate) fn append(
         &mut self,
         memory: Memory<'_>,
@@ -431,7 +440,8 @@ impl WriteBuffer {
         }
     }
 
-    /// The waiting bytes of a segment have to be sent, as soon as no others of this segment are being sent.
+    /// The waiting bytes of a segment have to be sent, as soon as no others of this segment are
+    /// being sent.
     fn make_ready(&mut self, segment_id: SegmentId, reason: Reason) {
         if let Some(segment) = self.segments.get_mut(&segment_id)
             && segment.ready.is_none()
@@ -491,7 +501,8 @@ impl WriteBuffer {
         }
     }
 
-    /// Everything that was written until now is sent without delay. Returns a number for `has_sent`.
+    /// Everything that was written until now is sent without delay. Returns a number for
+    /// `has_sent`.
     pub(crate) fn rush(&mut self) -> u64 {
         if self.rushed < self.writes {
             self.rushed = self.writes;
@@ -572,14 +583,14 @@ impl WriteBuffer {
         }
     }
 
-    /// If appended bytes are here: where the program assumes their end. `read` does not find them, because their position
-    /// is not known yet.
+    /// If appended bytes are here: where the program assumes their end. `read` does not find them,
+    /// because their position is not known yet.
     pub(crate) fn appended_end(&self) -> Option<u64> {
         self.segments.get(&SegmentId::End).map(Segment::end)
     }
 
-    /// Copies the bytes that are here into `out`, which holds the range that starts at `offset`. Returns which parts of
-    /// `out` were written, in order and without overlaps.
+    /// Copies the bytes that are here into `out`, which holds the range that starts at `offset`.
+    /// Returns which parts of `out` were written, in order and without overlaps.
     pub(crate) fn read(&self, offset: u64, out: &mut [u8]) -> Vec<Range<usize>> {
         let end = offset + out.len() as u64;
         let ids = SegmentId::Segment(offset / self.segment_bytes)

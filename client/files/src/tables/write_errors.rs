@@ -1,15 +1,19 @@
-//! Data that programs have written and that could not be stored. Programs have to be told, but most of them look at few
-//! of the results that they get:
+//! Data that programs have written and that could not be stored. Programs have to be told, but most
+//! of them look at few of the results that they get:
 //!
-//! - **fsync** returns the newest failure once through each open handle. If no fsync has returned a failure yet, a handle
-//!   that is opened later returns it too, as in Linux: one program may write a file and another one sync it.
-//! - **close** returns the failure each time, through each handle that was open then. When a program exits, the kernel
-//!   ignores the result, but the program that has started it may still have the same handle.
-//! - **rename** does not replace a file by one whose data is lost, until an fsync has returned the failure.
-//! - **syncfs** and the end of the client report the failure, until an fsync has returned it (`unwritten`).
+//! - **fsync** returns the newest failure once through each open handle. If no fsync has returned a
+//!   failure yet, a handle that is opened later returns it too, as in Linux: one program may write
+//!   a file and another one sync it.
+//! - **close** returns the failure each time, through each handle that was open then. When a
+//!   program exits, the kernel ignores the result, but the program that has started it may still
+//!   have the same handle.
+//! - **rename** does not replace a file by one whose data is lost, until an fsync has returned the
+//!   failure.
+//! - **syncfs** and the end of the client report the failure, until an fsync has returned it
+//!   (`unwritten`).
 //!
-//! Failures are kept after the last close of their file, also for the next process. They are forgotten when the
-//! file is emptied.
+//! Failures are kept after the last close of their file, also for the next process. They are
+//! forgotten when the file is emptied.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! Buffered writes: what programs read, what reaches the chains and when, and which errors programs get.
+//! Buffered writes: what programs read, what reaches the chains and when, and which errors programs
+//! get.
 
 use std::collections::{BTreeMap, VecDeque};
 

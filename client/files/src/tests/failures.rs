@@ -150,7 +150,8 @@ async fn after_a_close_has_failed_others_do_not_wait_for_the_same_chain() {
     files.flush(handle, LockOwner(1)).await.unwrap();
 }
 
-/// The kernel writes back mapped pages while all storage nodes are away. The program cannot write them again.
+/// The kernel writes back mapped pages while all storage nodes are away. The program cannot write
+/// them again.
 #[tokio::test(start_paused = true)]
 async fn what_a_page_cache_writes_back_has_more_time() {
     let disk = Arc::new(Mutex::new(Disk::default()));
@@ -195,7 +196,8 @@ async fn space_that_does_not_exist_is_not_promised() {
     allocate(5000..1 << 40, true, false).await.unwrap();
 }
 
-/// The first update may have run, so a second one would replace what another client has written after it (protocol B5).
+/// The first update may have run, so a second one would replace what another client has written
+/// after it (protocol B5).
 #[tokio::test(start_paused = true)]
 async fn data_that_has_waited_for_an_hour_is_sent_again_only_if_no_other_client_has_written() {
     for is_changed in [false, true] {

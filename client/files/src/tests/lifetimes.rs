@@ -1,5 +1,5 @@
-//! Handles that are closed, futures that are dropped, and file systems that end, while operations are under way. The
-//! kernel does none of this to a mount, but programs do.
+//! Handles that are closed, futures that are dropped, and file systems that end, while operations
+//! are under way. The kernel does none of this to a mount, but programs do.
 //!
 //! Time is simulated: a pause takes no real time, and only orders the steps of a test.
 

@@ -112,7 +112,8 @@ async fn a_client_that_was_cut_off_does_not_write_under_a_lost_lock() {
     files.sync(locked).await.unwrap();
 }
 
-/// A record that crosses the border between two chunks is written under a lock that programs do not see.
+/// A record that crosses the border between two chunks is written under a lock that programs do not
+/// see.
 #[tokio::test(start_paused = true)]
 async fn an_append_across_a_border_is_alone() {
     let fixture = fixture().await;

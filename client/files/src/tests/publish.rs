@@ -22,7 +22,8 @@ impl Fixture {
         published.await
     }
 
-    /// The number of sessions that have ended since the last call of `asked`, and the other requests.
+    /// The number of sessions that have ended since the last call of `asked`, and the other
+    /// requests.
     async fn closes_and_others(&self) -> (u32, Vec<Asked>) {
         self.files.ctx.background.idle().await;
         let is_close = |asked: &Asked| matches!(asked, Asked::Close(_, None));

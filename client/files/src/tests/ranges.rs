@@ -35,7 +35,8 @@ async fn file_on(disk: &Arc<Mutex<Disk>>) -> (Fixture, Vec<u8>) {
     (fixture, content)
 }
 
-/// Another client cuts the file, and a third one writes it again, while it is read. These bytes are behind its end until they are reported.
+/// Another client cuts the file, and a third one writes it again, while it is read. These bytes are
+/// behind its end until they are reported.
 #[tokio::test(start_paused = true)]
 async fn a_read_during_a_truncate_ends_with_the_cut_file() {
     let (fixture, content) = file().await;
@@ -180,7 +181,8 @@ async fn missing_bytes_are_an_error_unless_they_can_be_a_hole() {
             .map(|read| read.map_err(|status| status.code));
         assert_eq!(read.collect::<Vec<_>>(), [Ok(10), expected, expected]);
     }
-    // Another client fills a hole and closes the file, between the read and the question whether it has holes.
+    // Another client fills a hole and closes the file, between the read and the question whether it
+    // has holes.
     let handle = fixture.open(Access::Read).await;
     let fill = async {
         fixture.files.env().sleep(READ_TAKES * 3 / 2).await;

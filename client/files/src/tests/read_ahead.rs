@@ -1,6 +1,7 @@
 //! Data that is read ahead of programs: when it is used, and that it never hides a change.
 //!
-//! The storage node takes 10 ms for each request. So a read that takes no time got data that was fetched before.
+//! The storage node takes 10 ms for each request. So a read that takes no time got data that was
+//! fetched before.
 
 use std::ops::Range;
 
@@ -210,7 +211,8 @@ async fn after_a_write_programs_read_what_was_written() {
     assert_eq!(chunks.read(handle, 8).await, b'b');
 }
 
-/// The storage node answers the fetch with data from before the write, and after the write has ended.
+/// The storage node answers the fetch with data from before the write, and after the write has
+/// ended.
 #[tokio::test(start_paused = true)]
 async fn a_fetch_that_began_before_a_write_is_not_used_after_it() {
     let chunks = chunks().await;

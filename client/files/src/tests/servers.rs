@@ -1,4 +1,5 @@
-//! A metadata server and a storage node that keep one file and record the requests they get, in order.
+//! A metadata server and a storage node that keep one file and record the requests they get, in
+//! order.
 
 use std::{
     future::{pending, ready},
@@ -75,7 +76,8 @@ pub(super) struct World {
     pub(super) asked: Vec<Asked>,
     /// How long the storage node takes for a write.
     pub(super) write_takes: Duration,
-    /// How long the metadata server takes to set attributes, to remove a name, and to change a lock.
+    /// How long the metadata server takes to set attributes, to remove a name, and to change a
+    /// lock.
     pub(super) change_takes: Duration,
     /// The length as the chains know it.
     pub(super) in_chains: u64,
@@ -85,7 +87,8 @@ pub(super) struct World {
     pub(super) is_lost: bool,
     /// Why the metadata server refuses reports of the length.
     pub(super) refusal: Option<StatusCode>,
-    /// The metadata server does not answer requests for attributes and for files without names, and closes.
+    /// The metadata server does not answer requests for attributes and for files without names, and
+    /// closes.
     pub(super) hangs: bool,
     /// The length that the metadata server has on stable storage.
     pub(super) durable: u64,

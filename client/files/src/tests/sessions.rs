@@ -1,4 +1,5 @@
-//! Write sessions that end when a descriptor is closed, although the program may have others of the same handle.
+//! Write sessions that end when a descriptor is closed, although the program may have others of the
+//! same handle.
 
 use super::*;
 
@@ -53,7 +54,8 @@ async fn a_write_through_another_descriptor_opens_a_new_session() {
     );
 }
 
-/// A shell has opened a log for several commands. If another client removes it between two of them, a session keeps it.
+/// A shell has opened a log for several commands. If another client removes it between two of them,
+/// a session keeps it.
 #[tokio::test(start_paused = true)]
 async fn a_handle_that_stays_open_gets_another_session() {
     let fixture = fixture().await;
@@ -105,7 +107,8 @@ async fn a_session_whose_end_is_unsure_is_replaced() {
     assert_eq!(fixture.world.lock().length, 16);
 }
 
-/// The other client still writes, so the metadata server does not ask the chains for the length by itself.
+/// The other client still writes, so the metadata server does not ask the chains for the length by
+/// itself.
 #[tokio::test(start_paused = true)]
 async fn a_close_reports_the_length_after_a_truncate_by_another_client() {
     let fixture = fixture().await;

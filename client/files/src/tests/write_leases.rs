@@ -175,7 +175,8 @@ async fn the_client_says_what_the_attributes_are() {
         .await
         .unwrap();
     assert_eq!(opened.inode, shown);
-    // A program that reads this file does not make the client believe that the server knows the length.
+    // A program that reads this file does not make the client believe that the server knows the
+    // length.
     assert_eq!(files.ctx.files.get(FILE).unwrap().known().length(), 10);
     files.close(opened.handle);
     let change = AttrChange {

@@ -1,9 +1,12 @@
-//! Appends: writes at the end of a file, wherever that is when the chains take the data (protocol L8).
+//! Appends: writes at the end of a file, wherever that is when the chains take the data
+//! (protocol L8).
 //!
-//! Other clients may append or truncate at any time, and this client may be paused at any point. So the chain checks each part. Inside a
-//! chunk it is enough that the chunk ends where the part begins. At the start of a chunk, or behind a hole, that says nothing about the
-//! bytes before. There the client first makes sure that the chunk exists, and then that no truncate has begun since it found the end.
-//! A later truncate finds the chunk and cuts it, and the chain refuses the part.
+//! Other clients may append or truncate at any time, and this client may be paused at any point. So
+//! the chain checks each part. Inside a chunk it is enough that the chunk ends where the part
+//! begins. At the start of a chunk, or behind a hole, that says nothing about the bytes before.
+//! There the client first makes sure that the chunk exists, and then that no truncate has begun
+//! since it found the end. A later truncate finds the chunk and cuts it, and the chain refuses the
+//! part.
 
 use client::{AppendRecord, WriteRange};
 use common::buf::SharedBuf;
@@ -31,7 +34,8 @@ pub(crate) struct Appended {
     pub(crate) written: usize,
     /// Where the last of them ends.
     pub(crate) end: u64,
-    /// Why the others were not. `Status::outcome` says whether some of them may be in the file nevertheless.
+    /// Why the others were not. `Status::outcome` says whether some of them may be in the file
+    /// nevertheless.
     pub(crate) result: Result<(), Status>,
 }
 
@@ -49,8 +53,8 @@ struct End {
 }
 
 impl Writes {
-    /// Writes at the current end of the file, all in one piece unless a chain refuses a part of it. `record` counts the
-    /// bytes.
+    /// Writes at the current end of the file, all in one piece unless a chain refuses a part of it.
+    /// `record` counts the bytes.
     pub(crate) async fn append_at_end(
         &self,
         identity: &Identity,
@@ -187,7 +191,8 @@ impl Writes {
         storage.append(range, guard, record).await
     }
 
-    /// The end according to the metadata server and the writes of this client. Waits for a truncate that is under way.
+    /// The end according to the metadata server and the writes of this client. Waits for a truncate
+    /// that is under way.
     async fn known_end(&self, identity: &Identity, file: &OpenFile) -> Result<End, Status> {
         self.ctx.fetch_writers(identity, file).await?;
         if file.draft().is_some_and(|draft| draft.report.ask_chains) {
@@ -224,7 +229,8 @@ impl Writes {
                 ..tried
             });
         }
-        // If the truncate has left the bytes before this part, the rest of a record stays with its beginning.
+        // If the truncate has left the bytes before this part, the rest of a record stays with its
+        // beginning.
         Ok(if self.ctx.held_end(file).await? == tried.offset {
             End {
                 offset: tried.offset,

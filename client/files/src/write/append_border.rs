@@ -1,9 +1,10 @@
 //! The right to append where one chunk ends and the next one begins.
 //!
-//! A chain takes an append only at the end of the chunk, so appends of several clients inside of a chunk never mix. A
-//! record that crosses a border is written with two updates, and another client could append to the new chunk between
-//! them. So each client that appends across a border, or at a border, first takes a lock at the metadata server. It lies
-//! behind all bytes that programs can lock. If the client dies, the lock ends with its session.
+//! A chain takes an append only at the end of the chunk, so appends of several clients inside of a
+//! chunk never mix. A record that crosses a border is written with two updates, and another client
+//! could append to the new chunk between them. So each client that appends across a border, or at a
+//! border, first takes a lock at the metadata server. It lies behind all bytes that programs can
+//! lock. If the client dies, the lock ends with its session.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,8 +30,9 @@ const LOCK: FileLock = FileLock {
     mode: LockMode::Exclusive,
     pid: 0,
 };
-/// If the lock is not free after this time, the client that holds it has probably died. Then the append does without the
-/// lock: it is better that one record may be split than that programs on all other hosts wait for minutes.
+/// If the lock is not free after this time, the client that holds it has probably died. Then the
+/// append does without the lock: it is better that one record may be split than that programs on
+/// all other hosts wait for minutes.
 const LOCK_LIMIT: Duration = Duration::from_secs(2);
 /// The pause after the metadata server could not tell when the lock is free.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -64,7 +66,8 @@ impl<'a> Border<'a> {
         }
         let (locks, own, holder) = (self.locks, Identity::of_client(), self.holder());
         let turn = self.file.border.clone().lock_owned().await;
-        // A previous process may have left the lock. Then this append takes it over, unless its release has begun.
+        // A previous process may have left the lock. Then this append takes it over, unless its
+        // release has begun.
         let mut left = locks.ctx.lock_table.take_ending(holder);
         while left.is_none() && locks.ctx.lock_table.is_ending(holder) {
             locks.ctx.env().sleep(PAUSE).await;

@@ -1,5 +1,6 @@
-//! Whether written data will find space on the chains. If that is not certain, programs wait for the chains with each
-//! write, so that write(2) returns the error: many programs look at no other (protocol B6).
+//! Whether written data will find space on the chains. If that is not certain, programs wait for
+//! the chains with each write, so that write(2) returns the error: many programs look at no other
+//! (protocol B6).
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
@@ -13,7 +14,8 @@ use types::{
 
 use crate::{context::Context, tables::open_file::OpenFile};
 
-/// An answer of the metadata server is used for this long. Another client may use up the space in that time.
+/// An answer of the metadata server is used for this long. Another client may use up the space in
+/// that time.
 const FRESH: Duration = Duration::from_secs(5);
 /// An answer that a chain is full is used for this long.
 const FRESH_IF_FULL: Duration = Duration::from_secs(1);
@@ -37,7 +39,8 @@ struct Known {
     full: BTreeSet<ChainId>,
     /// Chains that could be full before the next answer.
     filling: BTreeSet<ChainId>,
-    /// Chains that have refused data, and have taken no new chunk since. They may have less space than the servers know.
+    /// Chains that have refused data, and have taken no new chunk since. They may have less space
+    /// than the servers know.
     refused: BTreeSet<ChainId>,
 }
 
@@ -104,7 +107,8 @@ impl SpaceCheck {
         })
     }
 
-    /// Whether all data of a file that is not on the chains yet will find space there. Otherwise its writer has to learn of the error.
+    /// Whether all data of a file that is not on the chains yet will find space there. Otherwise
+    /// its writer has to learn of the error.
     pub(crate) fn has_room(&self, file: &OpenFile) -> bool {
         let known = self.space.known.lock();
         let is_written = file.buffer.lock().is_empty();

@@ -1,8 +1,10 @@
-//! Data that programs have written before this client was cut off from the cluster, or suspended (protocol LE12 and DU3).
+//! Data that programs have written before this client was cut off from the cluster, or suspended
+//! (protocol LE12 and DU3).
 //!
-//! **Other hosts may have written the same bytes meanwhile, so the old data would replace newer data.** The leases say whether this client
-//! was away, and the inode of a file says whether others have written it since. Data that was written under a write lease gets the lease
-//! again with this check, so that no other client begins to write before it is on the chains.
+//! **Other hosts may have written the same bytes meanwhile, so the old data would replace newer
+//! data.** The leases say whether this client was away, and the inode of a file says whether others
+//! have written it since. Data that was written under a write lease gets the lease again with this
+//! check, so that no other client begins to write before it is on the chains.
 
 use std::{
     future,
@@ -32,12 +34,14 @@ use crate::{
 /// The pause between two questions to the leases.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Changes up to this long after the start of a cut are older than a write lease that the client had then, because others have waited for
-/// that lease much longer. It covers the inexact start of the cut, and the whole seconds in inodes.
+/// Changes up to this long after the start of a cut are older than a write lease that the client
+/// had then, because others have waited for that lease much longer. It covers the inexact start of
+/// the cut, and the whole seconds in inodes.
 const BEFORE_LEASE: Duration = TERM.saturating_mul(4);
 const _: () = assert!(2 * BEFORE_LEASE.as_secs() < CUT_OFF.as_secs());
 
-/// No other client has changed a file. If its data needs the write lease, this client has it until this is dropped.
+/// No other client has changed a file. If its data needs the write lease, this client has it until
+/// this is dropped.
 #[derive(Debug)]
 pub(crate) struct Unchanged<'a> {
     sessions: &'a Arc<Sessions>,
@@ -55,8 +59,9 @@ impl Drop for Unchanged<'_> {
 }
 
 impl Writes {
-    /// Sends data that programs have written at `written`. Gives up if the data is older than what others have written.
-    /// `is_leased` says that all of it was certainly written under the write lease.
+    /// Sends data that programs have written at `written`. Gives up if the data is older than what
+    /// others have written. `is_leased` says that all of it was certainly written under the write
+    /// lease.
     pub(crate) async fn while_current<T>(
         &self,
         file: &OpenFile,
@@ -93,7 +98,8 @@ impl Writes {
     }
 
     /// # Errors
-    /// `DataLost` if another client has changed the content of a file since this time, or has removed the file.
+    /// `DataLost` if another client has changed the content of a file since this time, or has
+    /// removed the file.
     pub(crate) async fn check_unchanged(
         &self,
         file: &OpenFile,
@@ -136,7 +142,8 @@ impl Writes {
         self.ctx.leases().mapped_at(*file.pages_clean.lock())
     }
 
-    /// Makes the page cache write back what programs may have changed through mappings before a cut. Later changes count as new again.
+    /// Makes the page cache write back what programs may have changed through mappings before a
+    /// cut. Later changes count as new again.
     pub(crate) async fn write_old_pages(&self, file: &Arc<OpenFile>) {
         let clean = *file.pages_clean.lock();
         if self.ctx.leases().was_cut_since(clean) {
@@ -146,8 +153,9 @@ impl Writes {
         }
     }
 
-    /// Sends buffered data of a file. Gives up if the file was locked when the data was written, and the locks end before
-    /// the chains have the data: another client may have taken the locks and written the same bytes.
+    /// Sends buffered data of a file. Gives up if the file was locked when the data was written,
+    /// and the locks end before the chains have the data: another client may have taken the locks
+    /// and written the same bytes.
     pub(crate) async fn while_locked(
         &self,
         file: &OpenFile,

@@ -1,6 +1,6 @@
-//! Closes during an outage. After one close has failed because data could not be written in time, others that would wait
-//! for the same chains fail at once. Otherwise a killed process with many open files would stay for a minute for each of
-//! them.
+//! Closes during an outage. After one close has failed because data could not be written in time,
+//! others that would wait for the same chains fail at once. Otherwise a killed process with many
+//! open files would stay for a minute for each of them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

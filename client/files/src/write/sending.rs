@@ -1,5 +1,5 @@
-//! Sends buffered data to the chains: a complete segment at once, the rest when it is old enough. An update is repeated until its outcome is
-//! known.
+//! Sends buffered data to the chains: a complete segment at once, the rest when it is old enough.
+//! An update is repeated until its outcome is known.
 
 use std::{
     ops::Range,
@@ -166,7 +166,8 @@ impl Writes {
         }
     }
 
-    /// Keeps a batch for the page cache if it is the whole file, and nothing else has changed the file while it was sent.
+    /// Keeps a batch for the page cache if it is the whole file, and nothing else has changed the
+    /// file while it was sent.
     fn keep_content(&self, file: &OpenFile, batch: &Batch, before: Option<LeasedContent>) {
         if let (SegmentId::Segment(_), [(0, bytes)], Some(content)) = (
             batch.segment_id,
@@ -183,7 +184,8 @@ impl Writes {
         }
     }
 
-    /// Reports the length soon, for other clients that follow the file. One task does this for all batches of a file.
+    /// Reports the length soon, for other clients that follow the file. One task does this for all
+    /// batches of a file.
     async fn report_aged(&self, file: &Arc<OpenFile>) {
         while file.wants_report.load(Ordering::SeqCst)
             && !file.is_reporting.swap(true, Ordering::SeqCst)
@@ -211,7 +213,8 @@ impl Writes {
                 .env()
                 .now()
                 .saturating_duration_since(batch.written);
-            // This is a new update. The earlier one may have run, and another client may have written the same bytes after it.
+            // This is a new update. The earlier one may have run, and another client may have
+            // written the same bytes after it.
             let _unchanged = if age >= SEND_LIMIT {
                 let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
                 let since_ns = self.ctx.env().wall().0.saturating_sub(age_ns);
@@ -252,8 +255,8 @@ impl Writes {
     }
 
     /// # Errors
-    /// When some of the bytes are not in the file, or when this is unknown: they are not sent again, because they would
-    /// be in the file twice.
+    /// When some of the bytes are not in the file, or when this is unknown: they are not sent
+    /// again, because they would be in the file twice.
     pub(crate) async fn send_appended(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -331,7 +334,8 @@ impl Writes {
             "data that a program has written is lost"
         );
         self.space.note_space(file, &range, 0, Err(&status));
-        // Also if none of these bytes were written: other bytes behind them leave a hole. But a client that may not write cannot report.
+        // Also if none of these bytes were written: other bytes behind them leave a hole. But a
+        // client that may not write cannot report.
         if status.outcome != Outcome::Refused || !is_forbidden(&status) {
             file.state.apply(InodeState::doubt_length);
         }
@@ -348,8 +352,8 @@ impl Writes {
     }
 }
 
-/// Lets programs stop waiting if the key of this client was removed. The data is kept, because a single server with an old list
-/// gives the same answer.
+/// Lets programs stop waiting if the key of this client was removed. The data is kept, because a
+/// single server with an old list gives the same answer.
 fn note_failure(file: &OpenFile, status: &Status) {
     let is_unlisted = status.code == StatusCode::NotListed;
     file.is_unlisted.store(is_unlisted, Ordering::Relaxed);

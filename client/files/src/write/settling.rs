@@ -1,8 +1,10 @@
-//! Makes written data visible or durable: first the buffer goes to the chains, and then the length is reported.
+//! Makes written data visible or durable: first the buffer goes to the chains, and then the length
+//! is reported.
 //!
-//! The kernel must never see a length from before a write that it knows to be acknowledged: it would cut its cache. So the attributes of a
-//! file that is written here are returned only after the writes have been reported (`settled`, `shown`), or with what the write lease lets
-//! this client say (`cache::inode`).
+//! The kernel must never see a length from before a write that it knows to be acknowledged: it
+//! would cut its cache. So the attributes of a file that is written here are returned only after
+//! the writes have been reported (`settled`, `shown`), or with what the write lease lets this
+//! client say (`cache::inode`).
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -33,7 +35,8 @@ const REPORT_PAUSE_MIN: Duration = Duration::from_millis(100);
 pub(crate) const REPORT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 impl Writes {
-    /// Waits without a time limit until other clients can see everything that was written to a file.
+    /// Waits without a time limit until other clients can see everything that was written to a
+    /// file.
     pub(crate) async fn until_visible(self: &Arc<Self>, file: &Arc<OpenFile>) {
         if self.ctx.env().makes_mistake(Mistake::ReturnEarly) {
             return;
@@ -52,11 +55,13 @@ impl Writes {
         }
     }
 
-    /// Makes what was written to a file visible to other clients before it gets another name. Programs replace a file
-    /// by renaming a new one. Returns why data of the file is lost, if no program has been told by an fsync.
+    /// Makes what was written to a file visible to other clients before it gets another name.
+    /// Programs replace a file by renaming a new one. Returns why data of the file is lost, if no
+    /// program has been told by an fsync.
     ///
-    /// Unless the caller `waits`, nothing is sent if only this client uses the file: as after a close, the metadata server asks for it when
-    /// another client wants to use the file (protocol LE10).
+    /// Unless the caller `waits`, nothing is sent if only this client uses the file: as after a
+    /// close, the metadata server asks for it when another client wants to use the file
+    /// (protocol LE10).
     ///
     /// # Errors
     /// As `write_back`.
@@ -87,7 +92,8 @@ impl Writes {
         Ok(self.ctx.errors.unseen(inode))
     }
 
-    /// Reports the writes of a file that was closed without waiting for that, and its deferred attributes.
+    /// Reports the writes of a file that was closed without waiting for that, and its deferred
+    /// attributes.
     pub(crate) async fn settle_closed(self: &Arc<Self>, inode: InodeId) -> Result<(), Status> {
         match self.ctx.files.get(inode) {
             Some(file) if file.owes_report.swap(false, Ordering::SeqCst) => {
@@ -107,8 +113,8 @@ impl Writes {
         self.reports.reported(identity, file).await
     }
 
-    /// The attributes of an open file for programs. If the chains of its data are away, this does not wait for them.
-    /// Otherwise a directory that contains such a file could not be listed.
+    /// The attributes of an open file for programs. If the chains of its data are away, this does
+    /// not wait for them. Otherwise a directory that contains such a file could not be listed.
     pub(crate) async fn shown(
         self: &Arc<Self>,
         identity: &Identity,
@@ -136,8 +142,8 @@ impl Writes {
         }
     }
 
-    /// Corrects attributes that the metadata server has just returned, if the file is written here, or was when the
-    /// request was sent. `asked` is what `RecentInodes::count` returned then.
+    /// Corrects attributes that the metadata server has just returned, if the file is written here,
+    /// or was when the request was sent. `asked` is what `RecentInodes::count` returned then.
     pub(crate) async fn freshen(
         self: &Arc<Self>,
         identity: &Identity,
@@ -178,7 +184,8 @@ impl Writes {
             let _exchange = self.ctx.lock_exchange(file).await?;
             self.reports.report(file, Durable::No).await?;
         }
-        // Checked last: this call may have waited for a report in the background, and that report found the file lost.
+        // Checked last: this call may have waited for a report in the background, and that report
+        // found the file lost.
         file.check_kept()
     }
 
@@ -226,7 +233,8 @@ impl Writes {
     }
 }
 
-/// Whether the failure of a report is such a refusal, and the writes were made through another handle.
+/// Whether the failure of a report is such a refusal, and the writes were made through another
+/// handle.
 fn concerns_others(handle: &FileHandle, status: &Status) -> bool {
     !handle.can_write && is_forbidden(status)
 }

@@ -1,4 +1,5 @@
-//! Files that are registered for rings, by their descriptors, and other functions for files of a mount.
+//! Files that are registered for rings, by their descriptors, and other functions for files of a
+//! mount.
 
 use std::{collections::BTreeMap, ffi::OsString, os::fd::BorrowedFd, path::PathBuf, sync::Arc};
 
@@ -10,7 +11,8 @@ use rustix::fs::{FallocateFlags, fallocate, fstat};
 use super::os_error;
 use crate::local::Local;
 
-/// Locked only by threads that hold the global interpreter lock, so it is never locked while Python forks.
+/// Locked only by threads that hold the global interpreter lock, so it is never locked while Python
+/// forks.
 static REGISTERED: Mutex<BTreeMap<i32, Registered>> = Mutex::new(BTreeMap::new());
 
 /// A registered file. The child of a fork registers it again with its own session.
@@ -31,7 +33,8 @@ fn with_descriptor<T>(
     if fd < 0 {
         return Err(Errno::BADF);
     }
-    // SAFETY: it is not -1. If the program has closed it, system calls fail, or use another file of this program.
+    // SAFETY: it is not -1. If the program has closed it, system calls fail, or use another file of
+    // this program.
     call(unsafe { BorrowedFd::borrow_raw(fd) })
 }
 
@@ -92,7 +95,8 @@ pub(super) fn registered_file(fd: i32) -> Result<Arc<File>, Errno> {
     Ok(file)
 }
 
-/// Removes the data of a range, which reads as zeros afterwards. The length of the file does not change.
+/// Removes the data of a range, which reads as zeros afterwards. The length of the file does not
+/// change.
 #[pyfunction]
 pub(crate) fn punch_hole(py: Python<'_>, fd: i32, start: u64, length: u64) -> PyResult<()> {
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -102,8 +106,9 @@ pub(crate) fn punch_hole(py: Python<'_>, fd: i32, start: u64, length: u64) -> Py
 
 /// The directory above `path` where a Penstock file system is mounted. `None` if there is none.
 ///
-/// The file need not exist. The result is a part of `path` as it is written. Only if `path` leads through a symlink to a
-/// directory inside the mount, or contains "..", the result is the real path.
+/// The file need not exist. The result is a part of `path` as it is written. Only if `path` leads
+/// through a symlink to a directory inside the mount, or contains "..", the result is the real
+/// path.
 #[pyfunction]
 pub(crate) fn extract_mount_point(py: Python<'_>, path: PathBuf) -> Option<OsString> {
     // A `PathBuf` would become an object of `pathlib`, and programs expect a string.

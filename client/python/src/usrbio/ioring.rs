@@ -18,8 +18,8 @@ use ring::{Completion, Direction, Errno, File, Io, Ring, RingOptions, Session};
 use super::{files::registered_file, iovec::Iovec, os_error};
 use crate::local::Local;
 
-/// The size of a ring without entries, and of each entry, as in the library for C programs. Rings need no memory of the
-/// program, so this only has to be plausible.
+/// The size of a ring without entries, and of each entry, as in the library for C programs. Rings
+/// need no memory of the program, so this only has to be plausible.
 const HEADER_BYTES: usize = 256;
 const ENTRY_BYTES: usize = 80;
 
@@ -27,11 +27,12 @@ const ENTRY_BYTES: usize = 80;
 #[pyclass(frozen, name = "ioring", module = "hf3fs_py_usrbio")]
 #[derive(Debug)]
 pub(crate) struct Ioring {
-    /// `None` after `destroy`. The child of a fork must not use it: each process would take results of the other one.
+    /// `None` after `destroy`. The child of a fork must not use it: each process would take results
+    /// of the other one.
     ring: Mutex<Option<Local<Arc<Ring>>>>,
     entries: u32,
-    /// For each id, the I/Os whose results were not taken yet, in the order in which they were prepared. There can be
-    /// several: `Ring::wait` makes an id free before it returns the result.
+    /// For each id, the I/Os whose results were not taken yet, in the order in which they were
+    /// prepared. There can be several: `Ring::wait` makes an id free before it returns the result.
     prepared: sync::Mutex<Vec<VecDeque<Prepared>>>,
     /// Results of a wait that a signal handler has ended. The next wait returns them.
     kept: Mutex<Vec<Ended>>,
@@ -158,8 +159,8 @@ impl Ioring {
         self.entries
     }
 
-    /// Adds an I/O for all bytes of `iov`, at the offset `off` of a registered file. It may start at once. `wait`
-    /// returns `iov` when it has ended.
+    /// Adds an I/O for all bytes of `iov`, at the offset `off` of a registered file. It may start
+    /// at once. `wait` returns `iov` when it has ended.
     #[pyo3(signature = (iov, read, fd, off, userdata=None))]
     fn prepare<'py>(
         slf: Bound<'py, Self>,
@@ -177,7 +178,8 @@ impl Ioring {
         let file = registered_file(fd).map_err(os_error)?;
         let userdata = userdata.unwrap_or_else(|| slf.py().None());
         let (memory_offset, length) = iov.get().range();
-        // Another thread can get the result before `Ring::prepare` returns. It then waits for this lock.
+        // Another thread can get the result before `Ring::prepare` returns. It then waits for this
+        // lock.
         let mut prepared = this.lock_prepared();
         let id = ring.prepare(&Io {
             memory: iov.get().memory(),
@@ -202,8 +204,8 @@ impl Ioring {
         Ok(slf)
     }
 
-    /// Waits for at least `min_results` I/Os, but not longer than `timeout` (a `timedelta`, or seconds). Returns at
-    /// most `max_results`, or `min_results` if that is more.
+    /// Waits for at least `min_results` I/Os, but not longer than `timeout` (a `timedelta`, or
+    /// seconds). Returns at most `max_results`, or `min_results` if that is more.
     #[pyo3(signature = (*, max_results=0, min_results=0, timeout=None))]
     fn wait(
         &self,

@@ -25,8 +25,9 @@ use crate::memory::{contiguous, writable};
 
 /// Shared memory that is registered with the mount, or a part of it.
 ///
-/// The program maps the memory, and may unmap it although this object exists (`SharedMemory.close`). So the bytes are
-/// accessed only through the object that has them, which knows whether they still exist.
+/// The program maps the memory, and may unmap it although this object exists
+/// (`SharedMemory.close`). So the bytes are accessed only through the object that has them, which
+/// knows whether they still exist.
 #[pyclass(frozen, name = "iovec", module = "hf3fs_py_usrbio")]
 #[derive(Debug)]
 pub(crate) struct Iovec {
@@ -72,7 +73,8 @@ impl Iovec {
 
 #[pymethods]
 impl Iovec {
-    /// `base` has the memory, and `id` is the UUID under which the program has registered it in `3fs-virt/iovs`.
+    /// `base` has the memory, and `id` is the UUID under which the program has registered it in
+    /// `3fs-virt/iovs`.
     #[new]
     #[pyo3(signature = (base, id, hf3fs_mount_point, block_size=0, numa=-1))]
     fn new(
@@ -163,7 +165,8 @@ impl Iovec {
         }
         let start = buffer.buf_ptr().wrapping_byte_add(this.start);
         let length = this.length.cast_signed();
-        // SAFETY: the range is inside of the memory of `buffer`, and the caller has provided `view`.
+        // SAFETY: the range is inside of the memory of `buffer`, and the caller has provided
+        // `view`.
         let filled = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, length, 0, flags) };
         if filled != 0 {
             return Err(PyErr::fetch(slf.py()));
@@ -178,7 +181,8 @@ impl Iovec {
     /// # Safety
     /// `view` was filled in by `__getbuffer__`.
     unsafe fn __releasebuffer__(&self, view: *mut ffi::Py_buffer) {
-        // SAFETY: `__getbuffer__` has stored a pointer to a box there, and Python releases each view once.
+        // SAFETY: `__getbuffer__` has stored a pointer to a box there, and Python releases each
+        // view once.
         unsafe {
             let buffer: *mut PyUntypedBuffer = (*view).internal.cast();
             (*view).internal = null_mut();

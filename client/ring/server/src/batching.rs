@@ -30,12 +30,14 @@ impl Batching {
         }
     }
 
-    /// Whether a batch fits into a ring with this many entries. Otherwise no batch would ever be complete.
+    /// Whether a batch fits into a ring with this many entries. Otherwise no batch would ever be
+    /// complete.
     pub(crate) fn fits(&self, entries: u32) -> bool {
         self.size <= entries
     }
 
-    /// How many of the requests that wait start now. `is_late` tells that one of them has reached the timeout.
+    /// How many of the requests that wait start now. `is_late` tells that one of them has reached
+    /// the timeout.
     pub(crate) fn start(&self, waiting: u32, is_late: bool) -> u32 {
         if is_late {
             waiting

@@ -1,7 +1,8 @@
-//! The memory for the data of I/Os. Those that do not fit wait, in the order of the priorities of their rings.
+//! The memory for the data of I/Os. Those that do not fit wait, in the order of the priorities of
+//! their rings.
 //!
-//! A user can never use more than is left for all others. So one user cannot stop the others, whatever its programs ask
-//! for.
+//! A user can never use more than is left for all others. So one user cannot stop the others,
+//! whatever its programs ask for.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,8 +10,8 @@ use common::sync::Mutex;
 use files::Tenant;
 use tokio::sync::oneshot;
 
-/// The bytes of all I/Os together. One user can use half of it, which is several times what a fast network link needs
-/// to be busy.
+/// The bytes of all I/Os together. One user can use half of it, which is several times what a fast
+/// network link needs to be busy.
 const BYTES_MAX: usize = 256 << 20;
 
 /// Divides the memory for the data of I/Os among users, in the order of the priorities of their

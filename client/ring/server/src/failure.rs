@@ -25,7 +25,8 @@ impl From<Status> for Failure {
 }
 
 impl Failure {
-    /// The errno for the program. A failure without an errno of its own is logged, because the program only sees `IO`.
+    /// The errno for the program. A failure without an errno of its own is logged, because the
+    /// program only sees `IO`.
     pub(crate) fn errno(&self, operation: &'static str) -> Errno {
         let status = match self {
             Self::Refused(errno) => return *errno,

@@ -1,7 +1,8 @@
 //! Performs one I/O of a ring that is not part of a `batch`.
 //!
-//! Small I/Os run in the task of their ring, so that many of them share its wake-ups. Each large one has a task of its
-//! own, because computing checksums and copying bytes takes long, and is cut into pieces that run in parallel.
+//! Small I/Os run in the task of their ring, so that many of them share its wake-ups. Each large
+//! one has a task of its own, because computing checksums and copying bytes takes long, and is cut
+//! into pieces that run in parallel.
 
 pub(crate) mod batch;
 
@@ -37,7 +38,8 @@ use crate::{
 
 /// The longest small I/O. For these, a wake-up costs more than the rest.
 const SMALL_BYTES: u64 = COPIED_MAX;
-/// The size of a piece is that of a chunk, up to the second of these. Small chunks are grouped into pieces of the first size.
+/// The size of a piece is that of a chunk, up to the second of these. Small chunks are grouped into
+/// pieces of the first size.
 const PIECE_MIN: u64 = 1 << 20;
 const PIECE_MAX: u64 = 4 << 20;
 /// The pieces of one I/O that run at the same time: enough for every chain of a stripe.
@@ -146,8 +148,8 @@ pub(crate) struct SingleIo {
 }
 
 impl SingleIo {
-    /// Returns how many bytes were read or written. Writes are on all replicas then, and programs on this machine see
-    /// them.
+    /// Returns how many bytes were read or written. Writes are on all replicas then, and programs
+    /// on this machine see them.
     ///
     /// # Errors
     /// The errno for the program.
@@ -196,7 +198,8 @@ impl SingleIo {
                 next = piece.end;
                 running.push(async { (piece.clone(), self.run_in_budget(piece).await) });
             }
-            // All that were started have to end: a write that is given up can still change the file later.
+            // All that were started have to end: a write that is given up can still change the file
+            // later.
             let Some((piece, done)) = running.next().await else {
                 break;
             };
@@ -231,7 +234,8 @@ impl SingleIo {
         }
     }
 
-    /// The checksum that the first `length` bytes should have, given those of the `unverified` pieces.
+    /// The checksum that the first `length` bytes should have, given those of the `unverified`
+    /// pieces.
     async fn checksum(
         &self,
         length: u64,
@@ -243,7 +247,8 @@ impl SingleIo {
             let bytes = usize::try_from(end - start).map_err(|_| Errno::INVAL)?;
             whole = match unverified.get(&start) {
                 Some(checksum) => whole.combine(*checksum, bytes),
-                // It is rare that only some pieces are copied, so their checksums are not computed in advance.
+                // It is rare that only some pieces are copied, so their checksums are not computed
+                // in advance.
                 None => {
                     let mut copy = self.shared.files.buffers().allocate(bytes);
                     stalls.until_allowed().await;
@@ -261,7 +266,8 @@ impl SingleIo {
         Ok(whole)
     }
 
-    /// Where the piece ends that begins at `start`. Pieces end at multiples of their size in the file.
+    /// Where the piece ends that begins at `start`. Pieces end at multiples of their size in the
+    /// file.
     fn end_of_piece(&self, start: u64) -> u64 {
         let size = match u64::from(self.io.file.open.chunk_size) {
             // A transport uses the memory of the program only for a part of one chunk.
@@ -279,8 +285,8 @@ impl SingleIo {
         Box::pin(self.run(piece)).await
     }
 
-    /// Reads or writes a part of the range, as one operation of the user. The future is large, so callers allocate it only
-    /// when it starts.
+    /// Reads or writes a part of the range, as one operation of the user. The future is large, so
+    /// callers allocate it only when it starts.
     async fn run(&self, part: Range<u64>) -> Result<Done, Failure> {
         let files = &self.shared.files;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
@@ -348,7 +354,8 @@ impl SingleIo {
         })
     }
 
-    /// Lets the transport put a piece into the memory of the program, or says why not. Nothing writes to it after this has returned (protocol ZC5).
+    /// Lets the transport put a piece into the memory of the program, or says why not. Nothing
+    /// writes to it after this has returned (protocol ZC5).
     async fn land(
         &self,
         start: u64,
@@ -415,7 +422,8 @@ impl SingleIo {
         Ok(Done::verified(written))
     }
 
-    /// After a write, programs that read the file without a ring must not get older data from the page cache.
+    /// After a write, programs that read the file without a ring must not get older data from the
+    /// page cache.
     async fn refresh_page_cache(&self) {
         if self.kind.direction == Direction::Write {
             let handle = self.io.file.open.handle;

@@ -1,9 +1,11 @@
-//! Memory that programs register with a symbolic link in the directory `3fs-virt/iovs` of the mount.
+//! Memory that programs register with a symbolic link in the directory `3fs-virt/iovs` of the
+//! mount.
 //!
-//! A program makes a file in `/dev/shm`, and then a link to it whose name contains the id of the memory. It may remove
-//! the file right after that, so the daemon opens it before the link is complete. The memory stays registered until the
-//! link is removed or the program ends. The id in the name is a secret: all programs of the user can open the memory
-//! with it, also those in other containers.
+//! A program makes a file in `/dev/shm`, and then a link to it whose name contains the id of the
+//! memory. It may remove the file right after that, so the daemon opens it before the link is
+//! complete. The memory stays registered until the link is removed or the program ends. The id in
+//! the name is a secret: all programs of the user can open the memory with it, also those in other
+//! containers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +38,8 @@ use crate::{
 const TMPFS: i64 = 0x0102_1994;
 /// Where the memory of programs is.
 const SHARED_MEMORY: &[u8] = b"/dev/shm/";
-/// How long opening a file may take. A program can mount a file system of its own there, which never answers.
+/// How long opening a file may take. A program can mount a file system of its own there, which
+/// never answers.
 const OPEN_LIMIT: Duration = Duration::from_secs(10);
 /// The threads that open files for one user at a time. Those that never return stay among them.
 const OPENING_MAX: usize = 4;
@@ -173,9 +176,10 @@ impl Links {
     /// Makes a link, and registers the memory to which it leads.
     ///
     /// # Errors
-    /// `InvalidArgument` when the name or the target is not as described above, `NotFound` when there is no such file,
-    /// `AccessDenied` when the file belongs to another user, `NotPermitted` when the end of the program cannot be
-    /// noticed, `Exists`, and `NoSpace` when the user has too much memory.
+    /// `InvalidArgument` when the name or the target is not as described above, `NotFound` when
+    /// there is no such file, `AccessDenied` when the file belongs to another user, `NotPermitted`
+    /// when the end of the program cannot be noticed, `Exists`, and `NoSpace` when the user has too
+    /// much memory.
     pub async fn add(&self, owner: Program, name: &[u8], target: &[u8]) -> Result<Link, Status> {
         let id = id_in(name)?;
         let file = target.strip_prefix(SHARED_MEMORY);
@@ -323,8 +327,8 @@ fn refused(what: &str, errno: Errno) -> Status {
     Status::new(code, format!("cannot {what} the memory: {errno}"))
 }
 
-/// The id of the memory in the name of a link: 32 hexadecimal digits, perhaps followed by the size of blocks, as in
-/// `.b4096`. The size has no effect.
+/// The id of the memory in the name of a link: 32 hexadecimal digits, perhaps followed by the size
+/// of blocks, as in `.b4096`. The size has no effect.
 fn id_in(name: &[u8]) -> Result<MemoryId, Status> {
     let text = std::str::from_utf8(name).unwrap_or_default();
     let mut parts = text.split('.');
@@ -349,8 +353,8 @@ fn open_memory(Program { user, thread, .. }: Program, name: &[u8]) -> Result<Own
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     // The thread waits for the reply, so it exists. The main thread of its process may have ended.
     let root = match open(format!("/proc/{thread}/root"), flags, Mode::empty()) {
-        // Only root can open the directory of another user's process. Root must never use its own instead, because a
-        // program in a container would get the files of the host.
+        // Only root can open the directory of another user's process. Root must never use its own
+        // instead, because a program in a container would get the files of the host.
         Err(Errno::ACCESS) if !rustix::process::geteuid().is_root() => {
             open("/", flags, Mode::empty())
         }

@@ -70,8 +70,9 @@ fn temporary(owner: u32) -> PathBuf {
     format!("/tmp/penstock-{owner}").into()
 }
 
-/// Which users may connect to a socket that may not be able to refuse descriptors. A program can send one whose closing
-/// never ends, and so stop the mount. Only programs that can end the mount anyway may have this chance.
+/// Which users may connect to a socket that may not be able to refuse descriptors. A program can
+/// send one whose closing never ends, and so stop the mount. Only programs that can end the mount
+/// anyway may have this chance.
 fn trusted(users: Users, refuses_descriptors: bool) -> Users {
     if refuses_descriptors {
         users
@@ -104,8 +105,8 @@ fn remove_unused(directory: &Path, prefix: &str) -> io::Result<()> {
 }
 
 impl Listener {
-    /// Listens for the mount at `point`, at the socket of the previous process if there is one. Removes the sockets that killed
-    /// mounts have left there.
+    /// Listens for the mount at `point`, at the socket of the previous process if there is one.
+    /// Removes the sockets that killed mounts have left there.
     pub(crate) fn new(handover: &Handover, point: &Path, users: Users) -> io::Result<Self> {
         let held = |listener: &ListenerRecord| listener.held;
         let earlier = Taken::all(handover, Kind::RingListener, held).pop();

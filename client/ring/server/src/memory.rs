@@ -1,7 +1,8 @@
 //! Shared memory of programs.
 //!
-//! Large I/Os use it directly if they can (protocol ZC2, ZC6). Other bytes are copied once between the memory and a buffer of the daemon. A
-//! program that changes them during an I/O damages only its own data.
+//! Large I/Os use it directly if they can (protocol ZC2, ZC6). Other bytes are copied once between
+//! the memory and a buffer of the daemon. A program that changes them during an I/O damages only
+//! its own data.
 
 pub(crate) mod ids;
 
@@ -26,11 +27,11 @@ use tokio::runtime::Handle;
 
 use crate::quota::{Quotas, Resource, Share};
 
-/// What is a large I/O here. Its pages are unmapped at once if they are not to stay mapped. Mapping a page again takes
-/// about as long as copying it.
+/// What is a large I/O here. Its pages are unmapped at once if they are not to stay mapped. Mapping
+/// a page again takes about as long as copying it.
 const LARGE_BYTES: usize = 256 << 10;
-/// After small I/Os on one part in so many of a memory, all of its pages are unmapped. This looks at each page, which
-/// takes about a nanosecond.
+/// After small I/Os on one part in so many of a memory, all of its pages are unmapped. This looks
+/// at each page, which takes about a nanosecond.
 const SMALL_PARTS: u64 = 64;
 /// The size of the pages that small I/Os map.
 const PAGE_BYTES: u64 = 4096;
@@ -83,7 +84,8 @@ impl Pages {
         Ok(())
     }
 
-    /// Unmaps pages that are not to stay mapped, after an I/O on this range. Returns true if all pages are to be unmapped.
+    /// Unmaps pages that are not to stay mapped, after an I/O on this range. Returns true if all
+    /// pages are to be unmapped.
     fn after_io(&self, offset: usize, length: usize) -> bool {
         if self.mapped.is_some() {
             return false;
@@ -105,8 +107,8 @@ impl Pages {
 }
 
 impl Memory {
-    /// Makes memory for a program of `user`. Our library allocates its pages in the program, so that they count as
-    /// memory of the program.
+    /// Makes memory for a program of `user`. Our library allocates its pages in the program, so
+    /// that they count as memory of the program.
     ///
     /// # Errors
     /// As `open`.
@@ -126,7 +128,8 @@ impl Memory {
     /// Uses a file of a memory file system, which is open for reading and writing.
     ///
     /// # Errors
-    /// `INVAL` when it is empty, `MFILE` and `NOMEM` when the user has too much memory, and errors of the system.
+    /// `INVAL` when it is empty, `MFILE` and `NOMEM` when the user has too much memory, and errors
+    /// of the system.
     pub(crate) fn open(
         env: &Env,
         quotas: &Arc<Quotas>,
@@ -184,8 +187,8 @@ impl Memory {
     /// Fills `bytes` from the memory.
     ///
     /// # Errors
-    /// `FAULT` when the program has made the file shorter, `NOMEM` when it has not used its memory and this is too much,
-    /// and errors of the system.
+    /// `FAULT` when the program has made the file shorter, `NOMEM` when it has not used its memory
+    /// and this is too much, and errors of the system.
     pub(crate) fn read(&self, offset: u64, bytes: &mut [u8]) -> Result<(), Errno> {
         self.pages().check_unused()?;
         self.pages().data.read(position(offset), bytes)?;

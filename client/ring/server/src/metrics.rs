@@ -9,7 +9,8 @@ use ring::Direction;
 const IO_SECONDS: &str = "ring_io_seconds";
 /// Bytes that the mount has copied between its buffers and the memory of programs, by reason.
 const COPIED_BYTES: &str = "ring_copied_bytes_total";
-/// Accesses to the memory of a user that have blocked a thread, so that the rings of this user were paused.
+/// Accesses to the memory of a user that have blocked a thread, so that the rings of this user were
+/// paused.
 const PAUSES: &str = "ring_pauses_total";
 
 /// Why bytes of an I/O are copied (protocol ZC7).
@@ -23,7 +24,8 @@ pub(crate) enum Copied {
     User,
     /// Shared memory, memory that cannot be pinned, or another replica.
     Transport,
-    /// A hole, the end of the file, buffered data, a data set, small chunks, or a change by another client.
+    /// A hole, the end of the file, buffered data, a data set, small chunks, or a change by another
+    /// client.
     File,
 }
 

@@ -1,4 +1,5 @@
-//! The process of a program: its container, and its end. A child process can keep copies of its descriptors, so their end does not show it.
+//! The process of a program: its container, and its end. A child process can keep copies of its
+//! descriptors, so their end does not show it.
 
 use std::{
     future::pending,
@@ -33,7 +34,8 @@ impl Process {
         Self::find(status_of(thread, "Tgid:")?.parse().ok()?)
     }
 
-    /// An earlier serving process, whose main thread has ended. `None` when all of it has, also if its id is in use again.
+    /// An earlier serving process, whose main thread has ended. `None` when all of it has, also if
+    /// its id is in use again.
     pub(crate) fn predecessor(id: u32) -> Option<Self> {
         let process = Self::find(i32::try_from(id).ok()?)?;
         status_of(id, "State:")?.starts_with('Z').then_some(process)
@@ -66,9 +68,11 @@ fn status_of(thread: u32, name: &str) -> Option<String> {
     Some(value.trim().to_owned())
 }
 
-/// The tenant for which the rings of a thread count (protocol KU12). `thread` is 0 if it is outside of the PID namespace of the mount.
+/// The tenant for which the rings of a thread count (protocol KU12). `thread` is 0 if it is outside
+/// of the PID namespace of the mount.
 ///
-/// A container counts only if it has the user namespace of the mount, because every user can make any number of the others.
+/// A container counts only if it has the user namespace of the mount, because every user can make
+/// any number of the others.
 pub(crate) fn tenant(user: u32, thread: u32) -> Tenant {
     let namespaces = |process: &str| -> std::io::Result<[u64; 2]> {
         let number =

@@ -72,7 +72,8 @@ impl Queue {
         queue
     }
 
-    /// Lets the runtime of the caller handle the events of the socket. Otherwise they would come through another thread, which is only slower.
+    /// Lets the runtime of the caller handle the events of the socket. Otherwise they would come
+    /// through another thread, which is only slower.
     pub(crate) fn move_here(&mut self) {
         let copy = std::os::fd::AsFd::as_fd(&self.socket).try_clone_to_owned();
         if let Ok(moved) = copy.and_then(|copy| UnixStream::from_std(copy.into())) {
@@ -94,13 +95,15 @@ impl Queue {
         self.stalls.watch(|| drop(self.memory));
     }
 
-    /// Whether the previous process has returned the result of an I/O, or has not taken its request. See `IoRecord::RESULT`.
+    /// Whether the previous process has returned the result of an I/O, or has not taken its
+    /// request. See `IoRecord::RESULT`.
     pub(crate) fn is_past(&self, count: u32, result: Option<u32>) -> bool {
         let is_returned = result.is_some_and(|result| is_before(result, self.completed));
         is_returned || !is_before(count, self.taken)
     }
 
-    /// How many requests still belong to a batch that the previous process has begun. See `RingRecord::BEGUN`.
+    /// How many requests still belong to a batch that the previous process has begun. See
+    /// `RingRecord::BEGUN`.
     pub(crate) fn rest(&self, begun: Option<u32>) -> u32 {
         let begun = begun.filter(|begun| is_before(self.taken, *begun));
         let rest = begun.map_or(0, |begun| begun.wrapping_sub(self.taken));
@@ -117,7 +120,8 @@ impl Queue {
         let _closed = wake(&self.socket).is_err();
     }
 
-    /// Tells the program for the end of which process it has to wait if the ring breaks. Returns false if that fails.
+    /// Tells the program for the end of which process it has to wait if the ring breaks. Returns
+    /// false if that fails.
     pub(crate) fn introduce(&self) -> bool {
         let this = i32::try_from(std::process::id())
             .ok()
@@ -153,8 +157,8 @@ impl Queue {
         }
     }
 
-    /// Takes the next `count` requests. The program cannot change them after this. `keep` makes a record of each. `verifies` gets the promise
-    /// of the program.
+    /// Takes the next `count` requests. The program cannot change them after this. `keep` makes a
+    /// record of each. `verifies` gets the promise of the program.
     pub(crate) fn take(
         &mut self,
         count: u32,
@@ -177,8 +181,8 @@ impl Queue {
         })
     }
 
-    /// Shows the program results, and wakes it if it waits for them. Their records must be kept until this has returned. From now on, the program
-    /// need not wake this task.
+    /// Shows the program results, and wakes it if it waits for them. Their records must be kept
+    /// until this has returned. From now on, the program need not wake this task.
     pub(crate) fn complete(&mut self, results: &[Finished]) {
         let mut completed = self.completed;
         let must_wake = self.access(|memory| {
@@ -197,7 +201,8 @@ impl Queue {
         }
     }
 
-    /// Returns how many requests wait. If these are `seen`, also asks the program for a wake-up with its next request.
+    /// Returns how many requests wait. If these are `seen`, also asks the program for a wake-up
+    /// with its next request.
     pub(crate) fn look(&self, seen: u32) -> Result<u32, TooManyRequests> {
         let expected = self.taken.wrapping_add(seen);
         self.count_waiting(self.access(|memory| {

@@ -1,9 +1,10 @@
 //! Bounds for what the daemon keeps for programs. One user can be a whole machine full
 //! of programs, and the bounds are far above what these need.
 //!
-//! They are for all users together, and a user can never have more than is left for all others. So one user cannot use
-//! up what others need, and many users cannot use up what the daemon needs. A user can have many ids, so a part is
-//! reserved for root and the user who has mounted the file system.
+//! They are for all users together, and a user can never have more than is left for all others. So
+//! one user cannot use up what others need, and many users cannot use up what the daemon needs. A
+//! user can have many ids, so a part is reserved for root and the user who has mounted the file
+//! system.
 //!
 //! A user counts separately in each container, and has no reserve there (`process::tenant`).
 
@@ -21,19 +22,21 @@ use rustix::{
 pub(crate) enum Resource {
     /// Connections. Each needs two descriptors.
     Sessions,
-    /// Rings. Each needs a descriptor, a mapping and a task. Some programs make one for each transfer.
+    /// Rings. Each needs a descriptor, a mapping and a task. Some programs make one for each
+    /// transfer.
     Rings,
     /// Bytes of the memory of rings.
     RingBytes,
-    /// Memory for data. Each needs a mapping and a descriptor, or three if it was registered with a link.
+    /// Memory for data. Each needs a mapping and a descriptor, or three if it was registered with a
+    /// link.
     Memories,
     /// Bytes of this memory.
     MemoryBytes,
-    /// Bytes of this memory that stay mapped in the daemon. They count as its memory, and if the machine has none left,
-    /// the system ends the process that has most.
+    /// Bytes of this memory that stay mapped in the daemon. They count as its memory, and if the
+    /// machine has none left, the system ends the process that has most.
     MappedBytes,
-    /// Bytes of this memory that the program had not used before its first I/O. The daemon allocates these pages, so a
-    /// limit for the memory of the program does not count them.
+    /// Bytes of this memory that the program had not used before its first I/O. The daemon
+    /// allocates these pages, so a limit for the memory of the program does not count them.
     UnusedBytes,
     /// Threads that open memory. Some may never return.
     Openings,
@@ -45,7 +48,8 @@ pub(crate) enum Resource {
 
 const RESOURCES: usize = 10;
 
-/// Root and the user who has mounted can each have one part in so many of a resource, even if others have taken all of it.
+/// Root and the user who has mounted can each have one part in so many of a resource, even if
+/// others have taken all of it.
 const RESERVED_PARTS: u64 = 32;
 
 /// Used where the size of the machine's memory is unknown.
@@ -98,9 +102,9 @@ pub(crate) struct Share {
 }
 
 impl Quotas {
-    /// The most that all users together can have. The usual limits of a process are 524,288 descriptors and 65,530
-    /// mappings. A session takes two descriptors, a ring one, and memory up to three. So the mount keeps a fifth of a
-    /// lower limit for its connections.
+    /// The most that all users together can have. The usual limits of a process are 524,288
+    /// descriptors and 65,530 mappings. A session takes two descriptors, a ring one, and memory up
+    /// to three. So the mount keeps a fifth of a lower limit for its connections.
     fn max(&self, resource: Resource) -> u64 {
         match resource {
             Resource::Sessions => 8192.min(self.descriptors / 8),

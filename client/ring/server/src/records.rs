@@ -1,7 +1,9 @@
-//! What the next process needs, so that programs that use rings do not notice the change (`handover`).
+//! What the next process needs, so that programs that use rings do not notice the change
+//! (`handover`).
 //!
-//! The sockets of programs and the memory of rings stay open in another process meanwhile. A program that waits for results
-//! goes on waiting, and the next process performs the I/Os that were under way again.
+//! The sockets of programs and the memory of rings stay open in another process meanwhile. A
+//! program that waits for results goes on waiting, and the next process performs the I/Os that were
+//! under way again.
 
 use std::{collections::BTreeMap, os::fd::OwnedFd, path::PathBuf};
 

@@ -1,7 +1,7 @@
 //! The task of a ring: starts I/Os and returns their results.
 //!
-//! All small I/Os of a ring run in this task. So if several of them end together, or if the program has made several
-//! requests, the task runs once for all of them and wakes the program once.
+//! All small I/Os of a ring run in this task. So if several of them end together, or if the program
+//! has made several requests, the task runs once for all of them and wakes the program once.
 
 use std::{
     pin::{Pin, pin},
@@ -34,11 +34,13 @@ use crate::{
     tables::Tables,
 };
 
-/// How often the task looks for new requests before it lets others run. A program could make it look forever.
+/// How often the task looks for new requests before it lets others run. A program could make it
+/// look forever.
 const LOOKS_MAX: u32 = 16;
 
-/// The I/Os of a ring that are under way at a time: enough to keep several disks busy. The others stay in the ring, so
-/// that they do not wait for permits of the user before what its other programs do.
+/// The I/Os of a ring that are under way at a time: enough to keep several disks busy. The others
+/// stay in the ring, so that they do not wait for permits of the user before what its other
+/// programs do.
 const UNDER_WAY_MAX: usize = 256;
 
 /// Serves one ring: starts its I/Os and returns their results.
@@ -81,7 +83,8 @@ type Ios = Running<BoxFuture<'static, ()>>;
 type Patience = Option<BoxFuture<'static, ()>>;
 
 impl RingTask {
-    /// Runs a ring that reads on an I/O thread (protocol BA5). Writes wait for disks and for other tasks, so they would gain nothing there.
+    /// Runs a ring that reads on an I/O thread (protocol BA5). Writes wait for disks and for other
+    /// tasks, so they would gain nothing there.
     pub(crate) async fn serve(mut self, ended: ShutdownSignal) {
         if self.kind.direction == Direction::Write {
             return self.run(ended).await;
@@ -94,7 +97,8 @@ impl RingTask {
         threads.run(moved).await;
     }
 
-    /// Serves the ring until its program closes it, or `ended` is triggered. Then I/Os under way are completed.
+    /// Serves the ring until its program closes it, or `ended` is triggered. Then I/Os under way
+    /// are completed.
     async fn run(mut self, mut ended: ShutdownSignal) {
         let (mut running, mut patience) = (Running::new(), None);
         self.queue.set_poll_time(self.shared.polling.time());
@@ -130,8 +134,8 @@ impl RingTask {
                 match next.await {
                     Next::Start(count) => {
                         if started >= UNDER_WAY_MAX {
-                            // A program can always have more requests that fail at once. This also lets timers and
-                            // sockets continue.
+                            // A program can always have more requests that fail at once. This also
+                            // lets timers and sockets continue.
                             yield_now().await;
                             started = 0;
                         }
@@ -159,7 +163,8 @@ impl RingTask {
         self.finish(running).await;
     }
 
-    /// A killed process can exist for a while, and its network card can still write to the ranges of its reads (protocol ZC5).
+    /// A killed process can exist for a while, and its network card can still write to the ranges
+    /// of its reads (protocol ZC5).
     async fn take_over_reads(&mut self) {
         let has_large = self
             .begun
@@ -212,8 +217,8 @@ impl RingTask {
             })
     }
 
-    /// How many of `count` I/Os may start while `running` others are under way, and their share. One I/O of each ring needs no share of
-    /// the user, so every ring can continue.
+    /// How many of `count` I/Os may start while `running` others are under way, and their share.
+    /// One I/O of each ring needs no share of the user, so every ring can continue.
     fn permits(&self, count: u32, running: u32) -> (u32, Option<Share>) {
         let room = u32::try_from(UNDER_WAY_MAX)
             .unwrap_or(u32::MAX)
@@ -233,8 +238,9 @@ impl RingTask {
         (free, None)
     }
 
-    /// Lets the I/Os continue, and returns all results that are there. Pending while the ring may not be accessed. The I/Os
-    /// continue even then, because they can hold locks that other users need.
+    /// Lets the I/Os continue, and returns all results that are there. Pending while the ring may
+    /// not be accessed. The I/Os continue even then, because they can hold locks that other users
+    /// need.
     fn poll_results(&mut self, running: &mut Ios, context: &mut Context<'_>) -> Poll<()> {
         while running.poll_next(context).is_ready() {}
         ready!(self.poll_allowed(context));
@@ -400,7 +406,8 @@ mod tests {
     const ENTRIES: u32 = 1 << 16;
     const USER: u32 = 7;
 
-    /// What a program has of a ring. Its requests name a file that does not exist, and so fail at once.
+    /// What a program has of a ring. Its requests name a file that does not exist, and so fail at
+    /// once.
     struct Program {
         ring: RingMemory,
         socket: StdStream,
@@ -553,7 +560,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_user_who_punches_holes_into_a_ring_is_paused() {
-        // A hole takes long here because it is large. A program would map its ring very often instead.
+        // A hole takes long here because it is large. A program would map its ring very often
+        // instead.
         const BYTES: u64 = 256 << 20;
         let (env, shutdown) = (Env::real(), Shutdown::new());
         let file = memfd_create("ring", MemfdFlags::CLOEXEC).unwrap();

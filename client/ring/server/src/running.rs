@@ -1,8 +1,8 @@
 //! The I/Os of a ring that are under way.
 //!
-//! `FuturesUnordered` wakes its task again after it has polled all its futures. If a ring has one I/O under way, that
-//! would happen each time, and the runtime would wake another thread for nothing. So the list has one more future, which
-//! never ends and is polled only once.
+//! `FuturesUnordered` wakes its task again after it has polled all its futures. If a ring has one
+//! I/O under way, that would happen each time, and the runtime would wake another thread for
+//! nothing. So the list has one more future, which never ends and is polled only once.
 
 use std::task::{Context, Poll};
 

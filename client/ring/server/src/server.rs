@@ -76,8 +76,8 @@ impl RingServer {
         })
     }
 
-    /// Continues what programs have left in the previous process. Must be called on the runtime, after
-    /// `FileSystem::resume`, and before `control`.
+    /// Continues what programs have left in the previous process. Must be called on the runtime,
+    /// after `FileSystem::resume`, and before `control`.
     pub fn resume(&self, left: LeftRings) {
         let running = self.running.lock();
         let Some((alive, _)) = running.as_ref() else {
@@ -102,8 +102,8 @@ impl RingServer {
         &self.links
     }
 
-    /// Answers an ioctl(2) request on an open file of the mount. Returns `None` if it is not for rings. Must be called
-    /// on the runtime.
+    /// Answers an ioctl(2) request on an open file of the mount. Returns `None` if it is not for
+    /// rings. Must be called on the runtime.
     pub fn control(
         &self,
         handle: HandleId,
@@ -155,8 +155,8 @@ impl RingServer {
         Ok(number)
     }
 
-    /// Ends all rings and sessions, after the I/Os under way, and closes their files. Programs get an error for the
-    /// other I/Os. Call this before `FileSystem::disconnect`.
+    /// Ends all rings and sessions, after the I/Os under way, and closes their files. Programs get
+    /// an error for the other I/Os. Call this before `FileSystem::disconnect`.
     pub async fn end(&self) {
         self.shutdown.trigger();
         self.shared.stalls.end();

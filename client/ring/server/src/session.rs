@@ -1,4 +1,5 @@
-//! The connection of a program. When the program ends or closes it, everything that it has registered ends too.
+//! The connection of a program. When the program ends or closes it, everything that it has
+//! registered ends too.
 
 use std::{
     collections::BTreeMap,
@@ -99,7 +100,8 @@ pub(crate) async fn serve(
     server_ended: ShutdownSignal,
     alive: Alive,
 ) {
-    // From a new generator, because programs see the ids and must not be able to compute those of others.
+    // From a new generator, because programs see the ids and must not be able to compute those of
+    // others.
     let id = Env::real().random_u128().to_le_bytes();
     let handover = shared.files.handover().clone();
     let held = handover.hold(&[connection.as_fd()]);
@@ -116,7 +118,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Takes over a program that a previous process has served. The result serves it. `None` if the program has ended.
+/// Takes over a program that a previous process has served. The result serves it. `None` if the
+/// program has ended.
 pub(crate) fn resume(
     shared: &Arc<RingSessions>,
     session: Taken<SessionRecord>,
@@ -140,7 +143,8 @@ pub(crate) fn resume(
     Some(async move { session.run(&connection, server_ended, command).await })
 }
 
-/// The next message, which stays in the socket. `None` when the program has closed the connection, or it has failed.
+/// The next message, which stays in the socket. `None` when the program has closed the connection,
+/// or it has failed.
 async fn peek(connection: &UnixStream) -> Option<[u8; LENGTH]> {
     let peek = || peek_command(connection).map_err(io::Error::from);
     let peeked = connection.async_io(Interest::READABLE, peek).await;
@@ -264,7 +268,8 @@ impl Session {
         Ok(())
     }
 
-    /// Takes over what the program has registered in the previous process. Returns a command without reply.
+    /// Takes over what the program has registered in the previous process. Returns a command
+    /// without reply.
     fn take_over(&self, left: LeftSession) -> Option<Found<CommandRecord>> {
         let (files, quotas) = (&self.shared.files, &self.shared.quotas);
         for mut memory in left.memories {

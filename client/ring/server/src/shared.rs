@@ -11,7 +11,8 @@ use files::{FileSystem, Tenant};
 
 use crate::{budget::Budget, memory::ids::Memories, quota::Quotas, stalls::Stalls, tables::Tables};
 
-/// Lines about programs that break the rules, in each period. A program can cause as many as it likes.
+/// Lines about programs that break the rules, in each period. A program can cause as many as it
+/// likes.
 const LINES_MAX: u32 = 10;
 const LINES_PERIOD: Duration = Duration::from_secs(10);
 

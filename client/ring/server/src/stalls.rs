@@ -1,13 +1,15 @@
 //! Bounds the share of time for which the memory of a user blocks threads of the daemon.
 //!
-//! A thread that uses a page of shared memory sleeps while a program punches a hole there. The program decides how long that
-//! takes, by mapping the memory very often. Seals cannot forbid it: they would also keep the next process from
-//! mapping a ring, and files in `/dev/shm` have none. So each access is timed. Those that have slept for long cost the user
-//! a multiple of their time, during which none of its memory is accessed. A small allowance is free, because a thread also sleeps
-//! while the memory of other users is mapped.
+//! A thread that uses a page of shared memory sleeps while a program punches a hole there. The
+//! program decides how long that takes, by mapping the memory very often. Seals cannot forbid it:
+//! they would also keep the next process from mapping a ring, and files in `/dev/shm` have none. So
+//! each access is timed. Those that have slept for long cost the user a multiple of their time,
+//! during which none of its memory is accessed. A small allowance is free, because a thread also
+//! sleeps while the memory of other users is mapped.
 //!
-//! An access is also slow if its thread has lost the processor, which is no fault of the user. Only the kernel knows the
-//! difference, and asking it takes a system call before the access. So it is asked only for a while after a slow access.
+//! An access is also slow if its thread has lost the processor, which is no fault of the user. Only
+//! the kernel knows the difference, and asking it takes a system call before the access. So it is
+//! asked only for a while after a slow access.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +39,8 @@ const ALLOWANCE: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long the kernel is asked after a slow access.
 const WATCHED: Duration = Duration::from_secs(120);
-/// So many copies are timed together. Each may block the thread before the first of them is noticed.
+/// So many copies are timed together. Each may block the thread before the first of them is
+/// noticed.
 const TOGETHER: usize = 32;
 /// How long the I/Os of a user are copied after one had to be repeated.
 const COPIED_AFTER_DAMAGE: Duration = Duration::from_secs(1);
@@ -165,7 +168,8 @@ impl UserStalls {
         }
     }
 
-    /// Notes that bytes were wrong that a transport had put into memory of the user or taken from it. The I/O had to be repeated, and the user may have caused that.
+    /// Notes that bytes were wrong that a transport had put into memory of the user or taken from
+    /// it. The I/O had to be repeated, and the user may have caused that.
     pub(crate) fn note_damaged(&self) {
         let until = self.now().saturating_add(nanoseconds(COPIED_AFTER_DAMAGE));
         self.copied_until.fetch_max(until, Relaxed);
@@ -195,7 +199,8 @@ impl UserStalls {
     }
 }
 
-/// A transport cannot wait for the end of a pause. If it is refused, the I/O is repeated through a buffer.
+/// A transport cannot wait for the end of a pause. If it is refused, the I/O is repeated through a
+/// buffer.
 impl Watch for UserStalls {
     fn run(&self, access: &mut dyn FnMut()) {
         if !self.is_paused() {

@@ -43,8 +43,8 @@ impl<T> Default for Table<T> {
 impl<T> Table<T> {
     /// Returns `None` after the end of the session.
     ///
-    /// A number is used again only after all others, so a program that names a file which it has just closed does not
-    /// reach another file.
+    /// A number is used again only after all others, so a program that names a file which it has
+    /// just closed does not reach another file.
     pub(crate) fn add(&self, entry: Arc<T>) -> Option<u32> {
         let mut table = self.0.lock();
         let mut number = table.last;

@@ -1,5 +1,5 @@
-//! The ioctl(2) requests on files of the mount. The kernel sends them to the daemon together with the open file. So the
-//! daemon knows the file and its rights without trusting the program.
+//! The ioctl(2) requests on files of the mount. The kernel sends them to the daemon together with
+//! the open file. So the daemon knows the file and its rights without trusting the program.
 
 use std::{
     ffi::OsString,
@@ -17,13 +17,15 @@ use rustix::{
 
 /// The length of the argument of `REGISTER`.
 pub const REGISTRATION_LENGTH: usize = 24;
-/// The length of the argument of `SOCKET`: the longest path of a Unix socket, with a zero at its end.
+/// The length of the argument of `SOCKET`: the longest path of a Unix socket, with a zero at its
+/// end.
 pub const SOCKET_LENGTH: usize = 108;
 
 /// The letter of these requests.
 const GROUP: u8 = 0xE7;
 
-/// Registers the file in a session. The argument is a [`Registration`]; the reply has the number of the file.
+/// Registers the file in a session. The argument is a [`Registration`]; the reply has the number of
+/// the file.
 pub const REGISTER: Opcode = opcode::read_write::<[u8; REGISTRATION_LENGTH]>(GROUP, 1);
 /// Returns the path of the daemon's socket.
 pub const SOCKET: Opcode = opcode::read::<[u8; SOCKET_LENGTH]>(GROUP, 2);

@@ -1,19 +1,21 @@
-//! The memory of a ring. The application writes requests into one queue, and the daemon writes completions into another
-//! one. `docs/internals/format/ring.md` draws them.
+//! The memory of a ring. The application writes requests into one queue, and the daemon writes
+//! completions into another one. `docs/internals/format/ring.md` draws them.
 //!
-//! Each side counts its entries. The counts overflow and start at 0 again; the slot of an entry is its count modulo the
-//! number of slots. Neither side trusts what the other one has written: a wrong count or entry can cause wrong results
-//! and unnecessary work, but no access outside of the memory.
+//! Each side counts its entries. The counts overflow and start at 0 again; the slot of an entry is
+//! its count modulo the number of slots. Neither side trusts what the other one has written: a
+//! wrong count or entry can cause wrong results and unnecessary work, but no access outside of the
+//! memory.
 //!
 //! # Wake-ups
 //!
-//! A side that finds nothing to do sets a word that says so, looks once more, and sleeps. The other side makes its
-//! entries visible, and then reads this word. Both have a fence between the two steps, so at least one of them sees
-//! what the other has written, and no entry waits for a wake-up that is never sent. The side that sends the wake-up
-//! clears the word, so each sleep needs one wake-up only.
+//! A side that finds nothing to do sets a word that says so, looks once more, and sleeps. The other
+//! side makes its entries visible, and then reads this word. Both have a fence between the two
+//! steps, so at least one of them sees what the other has written, and no entry waits for a wake-up
+//! that is never sent. The side that sends the wake-up clears the word, so each sleep needs one
+//! wake-up only.
 //!
-//! The application can sleep until a number of I/Os is complete. So a program that waits for a whole batch is woken
-//! once.
+//! The application can sleep until a number of I/Os is complete. So a program that waits for a
+//! whole batch is woken once.
 
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
@@ -42,13 +44,15 @@ const SUBMITTED: usize = 0;
 const APPLICATION_SLEEPS: usize = 64;
 /// Written by the application: the number of completions for which it has to be woken.
 const WAKE_AT: usize = 68;
-/// Written by the application: 1 if it compares the bytes of a read with their checksum when the result has one (protocol ZC4).
+/// Written by the application: 1 if it compares the bytes of a read with their checksum when the
+/// result has one (protocol ZC4).
 const VERIFIES: usize = 72;
 /// Written by the daemon: how many requests it has taken.
 const TAKEN: usize = 128;
 /// Written by the daemon: how many I/Os are complete.
 const COMPLETED: usize = 132;
-/// Written by the daemon: for how many microseconds the application looks for results before it sleeps.
+/// Written by the daemon: for how many microseconds the application looks for results before it
+/// sleeps.
 const POLL_MICROS: usize = 136;
 /// Set by the daemon before it sleeps, cleared by the application.
 const DAEMON_SLEEPS: usize = 192;
@@ -87,7 +91,8 @@ pub struct Request {
 pub struct Completion {
     /// The number that [`Ring::prepare`](crate::Ring::prepare) has returned.
     pub id: u32,
-    /// How many bytes were read or written, or a negative errno. A read is short at the end of the file.
+    /// How many bytes were read or written, or a negative errno. A read is short at the end of the
+    /// file.
     pub result: i64,
 }
 
@@ -131,9 +136,9 @@ impl RingMemory {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create("penstock-ring", flags)?;
         ftruncate(&file, size as u64)?;
-        // A lack of memory is an error here, and would kill a process that uses the mapping later. **A program can
-        // still free these pages (`FALLOC_FL_PUNCH_HOLE`).** The daemon then allocates them again when it uses them,
-        // and is killed if the machine has no memory left.
+        // A lack of memory is an error here, and would kill a process that uses the mapping later.
+        // **A program can still free these pages (`FALLOC_FL_PUNCH_HOLE`).** The daemon then
+        // allocates them again when it uses them, and is killed if the machine has no memory left.
         fallocate(&file, FallocateFlags::empty(), 0, size as u64)?;
         fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
         Ok((Self::open(file.as_fd(), entries)?, file))
@@ -167,8 +172,8 @@ impl RingMemory {
         completions + self.slot(count) * COMPLETION_BYTES
     }
 
-    /// Clears a word that says that the other side sleeps. Returns whether it was set: then the caller sends the
-    /// wake-up.
+    /// Clears a word that says that the other side sleeps. Returns whether it was set: then the
+    /// caller sends the wake-up.
     fn ends_sleep(&self, word: usize) -> bool {
         let sleeps = self.mapping.word(word);
         sleeps.load(Acquire) != 0 && sleeps.swap(0, AcqRel) != 0
@@ -199,8 +204,8 @@ impl RingMemory {
         self.mapping.word(TAKEN).load(Relaxed)
     }
 
-    /// Whether the daemon sleeps and has to be woken. Call this after `publish_requests`. It returns true only once for
-    /// each sleep.
+    /// Whether the daemon sleeps and has to be woken. Call this after `publish_requests`. It
+    /// returns true only once for each sleep.
     pub fn must_wake_daemon(&self) -> bool {
         fence(SeqCst);
         self.ends_sleep(DAEMON_SLEEPS)
@@ -211,7 +216,8 @@ impl RingMemory {
         self.mapping.word(COMPLETED).load(Acquire)
     }
 
-    /// The completion with the number `count`, and the CRC32C that its bytes should have if the daemon has not verified them.
+    /// The completion with the number `count`, and the CRC32C that its bytes should have if the
+    /// daemon has not verified them.
     pub fn read_completion(&self, count: u32) -> (Completion, Option<u32>) {
         let (memory, at) = (&self.mapping, self.completion_at(count));
         let (id, result) = (
@@ -232,7 +238,8 @@ impl RingMemory {
         self.mapping.word(VERIFIES).load(Relaxed) == 1
     }
 
-    /// Makes that promise, for the requests that are published afterwards and for all without a result.
+    /// Makes that promise, for the requests that are published afterwards and for all without a
+    /// result.
     pub fn promise_to_verify(&self) {
         self.mapping.word(VERIFIES).store(1, Relaxed);
     }
@@ -242,8 +249,8 @@ impl RingMemory {
         Duration::from_micros(self.mapping.word(POLL_MICROS).load(Relaxed).into())
     }
 
-    /// Notes that the application sleeps until `count` I/Os are complete. Returns false if they are: then it must not
-    /// sleep.
+    /// Notes that the application sleeps until `count` I/Os are complete. Returns false if they
+    /// are: then it must not sleep.
     pub fn application_sleeps(&self, count: u32) -> bool {
         self.mapping.word(WAKE_AT).store(count, Relaxed);
         self.mapping.word(APPLICATION_SLEEPS).store(1, Release);
@@ -292,7 +299,8 @@ impl RingMemory {
         self.mapping.word(TAKEN).store(count, Relaxed);
     }
 
-    /// Writes the completion with the number `count`. The application sees it after `publish_completions`.
+    /// Writes the completion with the number `count`. The application sees it after
+    /// `publish_completions`.
     pub fn write_completion(&self, count: u32, completion: &Completion, checksum: Option<u32>) {
         let (memory, at) = (&self.mapping, self.completion_at(count));
         let result = (completion.result | checksum.map_or(0, |_| UNVERIFIED)).cast_unsigned();
@@ -301,8 +309,8 @@ impl RingMemory {
         memory.long_word(at + 8).store(result, Relaxed);
     }
 
-    /// The daemon has completed `count` I/Os since the start of the ring. Returns whether the application has to be
-    /// woken.
+    /// The daemon has completed `count` I/Os since the start of the ring. Returns whether the
+    /// application has to be woken.
     pub fn publish_completions(&self, count: u32) -> bool {
         self.mapping.word(COMPLETED).store(count, Release);
         fence(SeqCst);
@@ -313,8 +321,8 @@ impl RingMemory {
         has_reached(count, wake_at) && self.ends_sleep(APPLICATION_SLEEPS)
     }
 
-    /// Notes that the daemon sleeps after it has seen `submitted` requests. Returns false if there are others: then it
-    /// must not sleep.
+    /// Notes that the daemon sleeps after it has seen `submitted` requests. Returns false if there
+    /// are others: then it must not sleep.
     pub fn daemon_sleeps(&self, submitted: u32) -> bool {
         self.mapping.word(DAEMON_SLEEPS).store(1, Release);
         fence(SeqCst);

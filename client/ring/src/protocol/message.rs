@@ -1,5 +1,5 @@
-//! The messages on the socket of a session. Each has 64 bytes; numbers are little-endian. `docs/internals/format/ring.md` lists
-//! the fields.
+//! The messages on the socket of a session. Each has 64 bytes; numbers are little-endian.
+//! `docs/internals/format/ring.md` lists the fields.
 
 use std::time::Duration;
 
@@ -12,8 +12,9 @@ pub const VERSION: u32 = 1;
 /// The length of each message.
 pub const LENGTH: usize = 64;
 
-/// Where each message has its number. The reply to a command has the same one. A program ignores replies with an earlier
-/// number: a new process of the mount may answer a command that the previous one has answered already.
+/// Where each message has its number. The reply to a command has the same one. A program ignores
+/// replies with an earlier number: a new process of the mount may answer a command that the
+/// previous one has answered already.
 const NUMBER: std::ops::Range<usize> = 56..LENGTH;
 
 /// The number of a message.
@@ -47,12 +48,14 @@ pub enum Command {
         /// Its size in bytes.
         size: u64,
     },
-    /// Opens memory of a process of the same user. The reply has its number, its size and its descriptor.
+    /// Opens memory of a process of the same user. The reply has its number, its size and its
+    /// descriptor.
     OpenMemory {
         /// Its id.
         id: MemoryId,
     },
-    /// Makes the id of memory unknown to `OpenMemory`. Sessions that have opened the memory keep it.
+    /// Makes the id of memory unknown to `OpenMemory`. Sessions that have opened the memory keep
+    /// it.
     ForgetMemory {
         /// Its number.
         memory: u32,

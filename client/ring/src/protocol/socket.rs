@@ -40,9 +40,9 @@ pub enum Waiting {
 
 /// Makes the system refuse descriptors that other processes send to this socket.
 ///
-/// The daemon never accepts any. But a discarded descriptor has to be closed, and closing a file can wait for a slow
-/// network connection, or for a file system that another program serves. Kernels before 6.16 do not support this: then
-/// it returns false.
+/// The daemon never accepts any. But a discarded descriptor has to be closed, and closing a file
+/// can wait for a slow network connection, or for a file system that another program serves.
+/// Kernels before 6.16 do not support this: then it returns false.
 pub fn refuse_descriptors(socket: impl AsFd) -> bool {
     /// SO_PASSRIGHTS in `asm/socket.h`.
     const PASS_RIGHTS: libc::c_int = 83;
@@ -156,8 +156,8 @@ pub fn wake(socket: impl AsFd) -> Result<(), Errno> {
     }
 }
 
-/// Reads wake-ups. Returns false when the other side has closed the socket. A process that begins to serve a ring sends a pidfd of itself with one,
-/// which is given to `introduced`.
+/// Reads wake-ups. Returns false when the other side has closed the socket. A process that begins
+/// to serve a ring sends a pidfd of itself with one, which is given to `introduced`.
 ///
 /// # Errors
 /// `AGAIN` when there is no wake-up and the call must not wait; `INTR`; and errors of the system.

@@ -1,7 +1,8 @@
 //! Verifies the bytes of large reads that the daemon could not look at (protocol ZC4).
 //!
-//! If the program can make its memory shorter, a missing page would kill the daemon. So the network puts the bytes there, and the result has
-//! the checksum that they should have. Wrong bytes are read again through a second ring, for which the daemon verifies and copies them.
+//! If the program can make its memory shorter, a missing page would kill the daemon. So the network
+//! puts the bytes there, and the result has the checksum that they should have. Wrong bytes are
+//! read again through a second ring, for which the daemon verifies and copies them.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +28,8 @@ pub(super) struct Verifier {
     options: RingOptions,
     /// The large reads under way, by id.
     reads: Lock<BTreeMap<u32, (Request, Arc<Mapping>)>>,
-    /// Opened for the first of them. `None` if that has failed: then the daemon verifies and copies all bytes.
+    /// Opened for the first of them. `None` if that has failed: then the daemon verifies and copies
+    /// all bytes.
     second: OnceLock<Option<Box<Ring>>>,
 }
 
@@ -72,8 +74,8 @@ impl Verifier {
         };
         // Both fit, because `Ring::prepare` has checked the range.
         let (offset, length) = (request.memory_offset as usize, length as usize);
-        // SAFETY: the range is inside of the mapping. A program must not change it before it has the result, and if it does, only the checksum
-        // changes.
+        // SAFETY: the range is inside of the mapping. A program must not change it before it has
+        // the result, and if it does, only the checksum changes.
         let bytes = unsafe { slice::from_raw_parts(memory.base().as_ptr().add(offset), length) };
         if crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) == u64::from(expected) {
             return done.result;

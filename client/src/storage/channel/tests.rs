@@ -1,4 +1,5 @@
-//! Tests of the channels: the tags of updates, and which update gets a channel when there are not enough.
+//! Tests of the channels: the tags of updates, and which update gets a channel when there are not
+//! enough.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -160,7 +161,8 @@ async fn a_cancelled_update_leaves_its_channel_to_the_next_one() {
     for waiter in &mut waiting {
         assert!(waiter.now_or_never().is_none());
     }
-    // The second one is cancelled while it waits, the first one when it has a channel and does not know it yet.
+    // The second one is cancelled while it waits, the first one when it has a channel and does not
+    // know it yet.
     drop(waiting.remove(1));
     let lease = held.pop().unwrap();
     let (channel, seq) = flat(&lease);
@@ -191,7 +193,8 @@ async fn after_many_unknown_outcomes_new_updates_of_the_chain_start_at_once() {
     assert_eq!(pool.channels.lock().resting.len(), 5 * CHANNELS_MAX);
 }
 
-/// Any number of updates with unknown outcomes, at any speed: each gets a channel at once, and no tag is used twice.
+/// Any number of updates with unknown outcomes, at any speed: each gets a channel at once, and no
+/// tag is used twice.
 #[tokio::test(start_paused = true)]
 async fn a_client_never_runs_out_of_channels_and_never_uses_a_tag_twice() {
     let (pool, mut used) = (pool(), HashSet::new());
@@ -244,7 +247,8 @@ impl<'a> Updates<'a> {
         self.held.push(lease);
     }
 
-    /// Lets the waiting updates see their channels. Those of a chain got them in the order of their arrival.
+    /// Lets the waiting updates see their channels. Those of a chain got them in the order of their
+    /// arrival.
     fn settle(&mut self) {
         let mut must_wait = BTreeSet::new();
         for (chain, mut taking) in std::mem::take(&mut self.waiting) {
@@ -296,7 +300,8 @@ impl<'a> Updates<'a> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// An update waits exactly while its chain uses as many channels as are free, and no update waits forever.
+    /// An update waits exactly while its chain uses as many channels as are free, and no update
+    /// waits forever.
     #[test]
     fn each_update_gets_a_channel_as_soon_as_its_chain_may_have_one(
         steps in prop::collection::vec(step(), 1..150)

@@ -1,4 +1,5 @@
-//! Computes a range of a data shard from the same range of other shards (protocol EC6). The machine reads these like all other parts.
+//! Computes a range of a data shard from the same range of other shards (protocol EC6). The machine
+//! reads these like all other parts.
 
 use std::sync::Arc;
 
@@ -72,7 +73,8 @@ impl Shared {
     }
 }
 
-/// The error for too few shards. It is final only if the stripe is missing on so many members that no other one could help.
+/// The error for too few shards. It is final only if the stripe is missing on so many members that
+/// no other one could help.
 fn explain(group: Group, mut failures: Vec<Status>) -> Status {
     let is_missing = |status: &Status| status.code == StatusCode::ChunkNotFound;
     let (name, parity) = (group.first, usize::from(group.code.parity));

@@ -1,4 +1,5 @@
-//! What happens to each part of a read, as a state machine without I/O (protocol BA2, D5). A part is a range of one chunk.
+//! What happens to each part of a read, as a state machine without I/O (protocol BA2, D5). A part
+//! is a range of one chunk.
 //!
 //! | input | what follows |
 //! | --- | --- |
@@ -12,8 +13,8 @@
 //! | `resume`, after a pause or with a capability | The part begins again, or fails |
 //! | `end_call` | Its parts are not asked for again |
 //!
-//! A buffer has one owner: the part, or one attempt. So a late answer never reaches the bytes that a caller has got. The memory of a program is
-//! only given to the first attempt.
+//! A buffer has one owner: the part, or one attempt. So a late answer never reaches the bytes that
+//! a caller has got. The memory of a program is only given to the first attempt.
 
 mod shards;
 
@@ -56,7 +57,8 @@ pub enum Found {
     All,
     /// All, but one ends before the range does. The bytes behind its end read as zeros.
     Short,
-    /// Some are missing and read as zeros: the file has a hole there, was removed, or has lost them.
+    /// Some are missing and read as zeros: the file has a hole there, was removed, or has lost
+    /// them.
     NotAll,
 }
 
@@ -102,7 +104,8 @@ pub(super) enum Purpose {
     Usual,
     /// Another one is late.
     Hedge,
-    /// Its last bytes were wrong. It has to verify them, and reports its disk if that is damaged (protocol ZC4).
+    /// Its last bytes were wrong. It has to verify them, and reports its disk if that is damaged
+    /// (protocol ZC4).
     Verify,
 }
 
@@ -153,7 +156,8 @@ impl<M: Memory> Entry for Attempt<M> {
     }
 }
 
-/// A part waits for a capability, and after a failure for a pause before that. The machine has to get it back with `resume`.
+/// A part waits for a capability, and after a failure for a pause before that. The machine has to
+/// get it back with `resume`.
 #[derive(Debug)]
 pub(super) struct Wait {
     pub(super) part: PartId,
@@ -213,7 +217,8 @@ struct Part<M> {
 struct Call<M> {
     deadline: Instant,
     trace: Option<TraceId>,
-    /// Its parts in their order. Those at the front that have ended are removed from time to time, and their ids may be those of others.
+    /// Its parts in their order. Those at the front that have ended are removed from time to time,
+    /// and their ids may be those of others.
     order: VecDeque<PartId>,
     /// Parts that wait until `load` is lower.
     queued: VecDeque<PartId>,
@@ -421,7 +426,8 @@ impl<M: Memory> Machine<M> {
         !part.has_ended && !self.calls[part.call.0].is_abandoned
     }
 
-    /// How many ranges have to be read for another answer before that of this attempt. `None` if there can be none.
+    /// How many ranges have to be read for another answer before that of this attempt. `None` if
+    /// there can be none.
     pub(super) fn hedge_cost(&self, map: &RoutingInfo, attempt: &Attempt<M>) -> Option<usize> {
         let part = &self.parts[attempt.part.0];
         let has_other = match part.wanted.stored {
@@ -499,7 +505,8 @@ impl<M: Memory> Machine<M> {
         }
         // Before the next choice, so that the replica does not count as busy.
         drop(attempt);
-        // Another replica may answer at once, so there is a pause only after each of them has failed.
+        // Another replica may answer at once, so there is a pause only after each of them has
+        // failed.
         let goes_on = is_for_another_replica(status.code) && has_untried(world.map, part);
         self.unload(id);
         if goes_on {
@@ -609,7 +616,8 @@ impl<M: Memory> Machine<M> {
         }
     }
 
-    /// Moves the results of a call to `ended`. If there are none, returns what it waits for, and `waker` is woken when that may have changed.
+    /// Moves the results of a call to `ended`. If there are none, returns what it waits for, and
+    /// `waker` is woken when that may have changed.
     pub(super) fn take_ended(
         &mut self,
         id: CallId,

@@ -1,7 +1,9 @@
-//! Does what the machine of reads asks for: sends requests, checks their replies, and waits before retries.
+//! Does what the machine of reads asks for: sends requests, checks their replies, and waits before
+//! retries.
 //!
-//! Each request is a task. It takes all parts for its node that are there when it begins, so the reads of different callers share requests
-//! (`gather`). The clock, the map, the timer and the lock of the machine are paid once for each request or reply (protocol BA3).
+//! Each request is a task. It takes all parts for its node that are there when it begins, so the
+//! reads of different callers share requests (`gather`). The clock, the map, the timer and the lock
+//! of the machine are paid once for each request or reply (protocol BA3).
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -235,7 +237,8 @@ impl Request<'_> {
         }
     }
 
-    /// Sends the request, and hands on its results. Returns why there is no reply, and the buffers that have come back without a result.
+    /// Sends the request, and hands on its results. Returns why there is no reply, and the buffers
+    /// that have come back without a result.
     async fn call(&self) -> (Option<Status>, Vec<(usize, RegisteredBuf)>) {
         let (shared, mut caller) = (self.shared, self.shared.caller());
         let Content {
@@ -336,7 +339,8 @@ impl Request<'_> {
         }
     }
 
-    /// Hands on the results of a reply. A result for a part that the request does not have is ignored.
+    /// Hands on the results of a reply. A result for a part that the request does not have is
+    /// ignored.
     fn hand_on(&self, reply: ReadReply, bufs: Vec<(usize, RegisteredBuf)>) {
         self.keep(bufs);
         let (shared, mut attempts) = (self.shared, self.attempts.lock());
@@ -384,7 +388,8 @@ impl Request<'_> {
         }
     }
 
-    /// Ends attempts without an answer. The request continues for the others, and their buffers are freed when it has ended.
+    /// Ends attempts without an answer. The request continues for the others, and their buffers are
+    /// freed when it has ended.
     fn fail(&self, has_failed: impl Fn(&Attempt) -> bool, status: &Status) {
         let (now, failed) = (self.shared.env.now(), self.take(has_failed));
         failed
@@ -405,8 +410,8 @@ impl Request<'_> {
             .collect()
     }
 
-    /// Looks after a request that takes long. Returns when no caller needs its answer. The call is ended then, which makes the transport check
-    /// its connection.
+    /// Looks after a request that takes long. Returns when no caller needs its answer. The call is
+    /// ended then, which makes the transport check its connection.
     async fn watch(&self, hedge_after: Option<Duration>) {
         let shared = self.shared;
         let mut hedge_at = hedge_after.map(|delay| self.sent + delay);
@@ -454,7 +459,8 @@ impl Request<'_> {
         });
     }
 
-    /// Ends the attempts that are left, if no caller waits for any of them. Returns whether that was so.
+    /// Ends the attempts that are left, if no caller waits for any of them. Returns whether that
+    /// was so.
     fn give_up(&self) -> bool {
         let shared = self.shared;
         let is_wanted = {
@@ -482,8 +488,9 @@ impl Request<'_> {
     }
 }
 
-/// Compares the bytes with the checksum that came with them, and their number with the length of the chunk, because missing bytes read as
-/// zeros. Fills a buffer with these, and for a shard also the memory of a program.
+/// Compares the bytes with the checksum that came with them, and their number with the length of
+/// the chunk, because missing bytes read as zeros. Fills a buffer with these, and for a shard also
+/// the memory of a program.
 fn check(
     attempt: &mut Attempt,
     result: Result<ReadDone, Status>,

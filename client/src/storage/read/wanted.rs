@@ -1,4 +1,5 @@
-//! A part of a read, and the chain that has its bytes: that of a chunk, or the member of a group that has a shard (protocol EC2).
+//! A part of a read, and the chain that has its bytes: that of a chunk, or the member of a group
+//! that has a shard (protocol EC2).
 
 use types::{
     chain::Chain,

@@ -1,4 +1,5 @@
-//! The choices of each policy, and how the adaptive one reacts to replicas that become slow and recover.
+//! The choices of each policy, and how the adaptive one reacts to replicas that become slow and
+//! recover.
 
 use common::env::Env;
 use types::{
@@ -205,8 +206,8 @@ async fn a_replica_that_failed_is_asked_last_and_a_silent_node_for_a_while() {
     assert!(choice.alone(&map, &chain(&[]), &[], env.now()).is_none());
 }
 
-/// A read joins a request to an equal replica until that has many more reads under way. It does not join one to a
-/// slow replica.
+/// A read joins a request to an equal replica until that has many more reads under way. It does not
+/// join one to a slow replica.
 #[tokio::test(start_paused = true)]
 async fn reads_join_a_request_that_is_about_to_leave() {
     let (env, choice) = (Env::seeded(1), TargetChoice::default());

@@ -1,5 +1,5 @@
-//! Many ranges in one call, and many calls at the same time: which of them share a request, and that a failure delays
-//! no other range.
+//! Many ranges in one call, and many calls at the same time: which of them share a request, and
+//! that a failure delays no other range.
 
 use std::collections::BTreeSet;
 
@@ -209,7 +209,8 @@ async fn a_range_that_fails_is_repeated_and_holds_up_nobody() {
     assert_eq!(ranges.sum::<usize>(), count + 5);
 }
 
-/// The outcome of all updates in it is unknown: each is repeated under its own tag, with its own content.
+/// The outcome of all updates in it is unknown: each is repeated under its own tag, with its own
+/// content.
 #[tokio::test(start_paused = true)]
 async fn a_lost_reply_of_a_batch_repeats_each_update_under_its_own_tag() {
     let fixture = Fixture::new().await;
@@ -248,7 +249,8 @@ async fn a_refused_range_is_an_error_of_its_own() {
     assert_eq!(codes, [Some(StatusCode::FileTooLarge), None]);
 }
 
-/// More updates than channels, from several calls at the same time. All of them have to wait for channels.
+/// More updates than channels, from several calls at the same time. All of them have to wait for
+/// channels.
 #[tokio::test(start_paused = true)]
 async fn calls_that_need_more_channels_than_there_are_all_end() {
     let fixture = Fixture::new().await;

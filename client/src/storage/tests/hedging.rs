@@ -78,7 +78,8 @@ async fn the_budget_is_kept_when_every_read_is_late() {
     for _ in 0..100 {
         fixture.timed_read().await;
     }
-    // Much slower than the others, but faster than the delay so far: the next 200 reads are all late at first.
+    // Much slower than the others, but faster than the delay so far: the next 200 reads are all
+    // late at first.
     let (mut quick, reads) = (0, 1000);
     for n in 0..reads {
         // Slower and slower, so that the recent reads never make this time look normal.
@@ -102,7 +103,8 @@ async fn without_a_budget_no_read_is_sent_twice() {
     assert_eq!((fixture.asked(1), fixture.asked(2)), (1, 0));
 }
 
-/// The slow replica answers in the end. Its bytes must not get into a buffer that the caller owns by then.
+/// The slow replica answers in the end. Its bytes must not get into a buffer that the caller owns
+/// by then.
 #[tokio::test(start_paused = true)]
 async fn a_late_answer_of_the_loser_reaches_no_buffer() {
     let fixture = with_head(100).await;
@@ -113,7 +115,8 @@ async fn a_late_answer_of_the_loser_reaches_no_buffer() {
     let (result, mut buf) = client.read(INODE, layout, 0, buf).await;
     result.unwrap();
     assert_eq!(buf[..], pattern(LENGTH)[..]);
-    // The caller uses its buffer for something else, and so does the next owner of the slow replica's buffer.
+    // The caller uses its buffer for something else, and so does the next owner of the slow
+    // replica's buffer.
     buf.fill(0x11);
     let mut next = fixture.pool.allocate(LENGTH);
     next.fill(0x22);
@@ -200,7 +203,8 @@ async fn a_late_request_for_many_ranges_is_answered_by_the_others_for_each() {
     assert!(took <= 150 * MS, "{took:?}");
 }
 
-/// With the adaptive choice, a replica that becomes slow costs a few late reads. Then it is not asked any more.
+/// With the adaptive choice, a replica that becomes slow costs a few late reads. Then it is not
+/// asked any more.
 #[tokio::test(start_paused = true)]
 async fn one_slow_replica_slows_hardly_any_read() {
     let fixture = Fixture::new().await;

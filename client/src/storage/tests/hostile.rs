@@ -1,5 +1,5 @@
-//! Nodes and maps that make no sense: an operation fails by its deadline, never panics, and never returns bytes that
-//! were not written.
+//! Nodes and maps that make no sense: an operation fails by its deadline, never panics, and never
+//! returns bytes that were not written.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! An unavailable chain does not delay updates for other chains, nor its own updates once it is back.
+//! An unavailable chain does not delay updates for other chains, nor its own updates once it is
+//! back.
 
 use types::rare::Rare;
 

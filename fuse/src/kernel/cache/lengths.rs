@@ -1,4 +1,5 @@
-//! Answers with the length of a file, in an order that keeps the kernel from showing or storing zeros (protocol L5, `KernelLength`).
+//! Answers with the length of a file, in an order that keeps the kernel from showing or storing
+//! zeros (protocol L5, `KernelLength`).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -144,7 +145,8 @@ impl KernelCache {
         }
     }
 
-    /// Notes that the kernel is about to be sent these attributes. Returns the inode if the answer has to wait for it in `send_after_growth`.
+    /// Notes that the kernel is about to be sent these attributes. Returns the inode if the answer
+    /// has to wait for it in `send_after_growth`.
     pub(crate) fn sends(&self, inode: &Inode, caller: Caller) -> Option<InodeId> {
         let attributes = Attributes {
             length: inode.length(),
@@ -206,7 +208,8 @@ impl KernelCache {
         }
     }
 
-    /// The notification makes the kernel ignore the length in the answer, so it brings the length itself.
+    /// The notification makes the kernel ignore the length in the answer, so it brings the length
+    /// itself.
     async fn grow(&self, inode: InodeId) {
         let permit = self.waiting.acquire(GROWING_USER.into()).await;
         let begun = self.env.now();
@@ -214,7 +217,8 @@ impl KernelCache {
             return;
         };
         self.notify(inode, Stale::Pages, None).await;
-        // By unlocking its page, the reader has woken this thread, which may have taken its processor before it has looked at the length.
+        // By unlocking its page, the reader has woken this thread, which may have taken its
+        // processor before it has looked at the length.
         if let Some(Some(reader)) = self.with_length(inode, |length, _| length.take_reader()) {
             threads::until_it_has_run(&self.env, reader).await;
         }
@@ -229,7 +233,8 @@ impl KernelCache {
     pub(crate) async fn begin_truncate(&self, inode: InodeId) -> Truncate<'_> {
         self.with_length(inode, |length, _| length.set_truncating(true));
         let truncate = Truncate { cache: self, inode };
-        // The kernel takes the length at once. But then the notification may wait for a page, which waits for this truncate.
+        // The kernel takes the length at once. But then the notification may wait for a page, which
+        // waits for this truncate.
         let until = self.env.now() + GROWING_MAX;
         while self.with_length(inode, |length, _| length.is_growing()) == Some(true)
             && self.env.now() < until
@@ -246,8 +251,9 @@ impl KernelCache {
         }
     }
 
-    /// The threads whose processes may have a write that waits for a read (`KernelLength::may_be_cut`): those that have opened the file for
-    /// writing, and the last writer, which is also returned by itself.
+    /// The threads whose processes may have a write that waits for a read
+    /// (`KernelLength::may_be_cut`): those that have opened the file for writing, and the last
+    /// writer, which is also returned by itself.
     pub(crate) fn suspected_writers(
         &self,
         inode: InodeId,
@@ -281,7 +287,8 @@ impl KernelCache {
         self.notify(inode, Stale::Attributes, None).await;
     }
 
-    /// Waits until the kernel has taken the length from short reads, which it would ignore after a notification.
+    /// Waits until the kernel has taken the length from short reads, which it would ignore after a
+    /// notification.
     pub(super) async fn begin_notification(&self, inode: InodeId) -> Notification<'_> {
         while let Some(Some(until)) = self.with_length(inode, KernelLength::notify) {
             self.env.sleep_until(until).await;

@@ -1,6 +1,7 @@
 //! Writes that the kernel has put into its pages, and that the file layer does not have yet.
 //!
-//! The kernel may drop such a page and read it again. That read must not overtake the write, or the page would lack it afterwards.
+//! The kernel may drop such a page and read it again. That read must not overtake the write, or the
+//! page would lack it afterwards.
 
 use std::{ops::Range, sync::Arc};
 

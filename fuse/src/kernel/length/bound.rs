@@ -1,10 +1,13 @@
-//! A length that the kernel certainly does not exceed, and whether it would take a shorter one from a read (protocol L5).
+//! A length that the kernel certainly does not exceed, and whether it would take a shorter one from
+//! a read (protocol L5).
 //!
-//! On a busy machine, a request can wait in the kernel for long, and so can an answer. So this module does not assume that the kernel has
-//! taken a shorter length from attributes. It lowers the bound only for a read that was made after the last notification, and it infers
-//! that from the order of events where it can:
+//! On a busy machine, a request can wait in the kernel for long, and so can an answer. So this
+//! module does not assume that the kernel has taken a shorter length from attributes. It lowers the
+//! bound only for a read that was made after the last notification, and it infers that from the
+//! order of events where it can:
 //!
-//! - The kernel never has two reads of one page. So a read was made after each earlier read of one of its pages had failed.
+//! - The kernel never has two reads of one page. So a read was made after each earlier read of one
+//!   of its pages had failed.
 //! - A thread reads only after it has processed the answer to its previous request.
 //!
 //! This module is pure: it has no clock, lock or I/O.
@@ -25,7 +28,8 @@ pub(super) struct Bound {
     /// How many notifications may not have reached the kernel, and by when all others had.
     notifications: u32,
     notified: Option<Instant>,
-    /// The greatest length in the answers that the kernel may still take, and when the last of them was sent.
+    /// The greatest length in the answers that the kernel may still take, and when the last of them
+    /// was sent.
     answered: Option<(u64, Instant)>,
 }
 
@@ -63,8 +67,8 @@ impl Bound {
         self.notifications > 0 || Some(now) < self.notified
     }
 
-    /// Whether the kernel has made a read after the last notification. `failed` is when a read of one of its pages has failed, and
-    /// `answered` when its thread has last got attributes.
+    /// Whether the kernel has made a read after the last notification. `failed` is when a read of
+    /// one of its pages has failed, and `answered` when its thread has last got attributes.
     pub(super) fn is_after_notifications(
         &self,
         read: &ShortRead,

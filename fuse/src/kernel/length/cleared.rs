@@ -1,8 +1,10 @@
-//! Which bytes of a write the kernel may have replaced with zeros before it has sent them (protocol L5).
+//! Which bytes of a write the kernel may have replaced with zeros before it has sent them
+//! (protocol L5).
 //!
-//! A program's write goes into a page, and the kernel unlocks the page before the mount reads it. If another thread gets attributes with a
-//! new length in between, the kernel clears the rest of the page in which the file now ends (`truncate_pagecache` in Linux). The mount cannot
-//! tell these zeros from those of the program, so it refuses a write that has a zero there.
+//! A program's write goes into a page, and the kernel unlocks the page before the mount reads it.
+//! If another thread gets attributes with a new length in between, the kernel clears the rest of
+//! the page in which the file now ends (`truncate_pagecache` in Linux). The mount cannot tell these
+//! zeros from those of the program, so it refuses a write that has a zero there.
 //!
 //! This module is pure: it has no clock, lock or I/O.
 
@@ -14,7 +16,8 @@ use super::{Caller, SETTLING, page};
 
 /// How long a thread may take to process an answer, unless it sends another request before.
 const PROCESSING_MAX: Duration = Duration::from_secs(1);
-/// Of this many answers with a shorter length, the kernel has taken one, even if a program has written the file all the time.
+/// Of this many answers with a shorter length, the kernel has taken one, even if a program has
+/// written the file all the time.
 const ANSWERS_MAX: u32 = 32;
 /// With more parts, all bytes count as cleared.
 const PARTS_MAX: usize = 64;
@@ -79,7 +82,8 @@ impl Cleared {
         self.answers = 0;
     }
 
-    /// Notes an answer, and returns whether it may lower the kernel's length. `is_disturbed` says whether the kernel may ignore it.
+    /// Notes an answer, and returns whether it may lower the kernel's length. `is_disturbed` says
+    /// whether the kernel may ignore it.
     pub(super) fn answer(&mut self, caller: Caller, is_disturbed: bool, now: Instant) -> bool {
         for part in &mut self.parts {
             if part.thread == Some(caller.thread) {
@@ -109,7 +113,8 @@ impl Cleared {
         self.parts.clear();
     }
 
-    /// Notes a write through the page cache, and returns whether it has a zero that may not be the program's.
+    /// Notes a write through the page cache, and returns whether it has a zero that may not be the
+    /// program's.
     pub(super) fn check(&mut self, offset: u64, data: &[u8], caller: Caller) -> bool {
         (self.parts).retain(|part| part.thread != Some(caller.thread));
         let index = |at: u64| {
@@ -119,7 +124,8 @@ impl Cleared {
         let has_zero =
             |part: &Part| data[index(part.bytes.start)..index(part.bytes.end)].contains(&0);
         let is_damaged = self.parts.iter().any(has_zero);
-        // This write may have waited in the kernel for any time. But the next one begins only after its answer.
+        // This write may have waited in the kernel for any time. But the next one begins only after
+        // its answer.
         self.parts.retain(|part| caller.received < part.until);
         is_damaged
     }

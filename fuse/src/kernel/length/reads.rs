@@ -1,4 +1,5 @@
-//! The verdict on a read that has found fewer bytes than the kernel has asked for. See the table in the parent module.
+//! The verdict on a read that has found fewer bytes than the kernel has asked for. See the table in
+//! the parent module.
 
 use std::{ops::Range, time::Duration};
 
@@ -22,7 +23,8 @@ pub(crate) struct ShortRead {
 }
 
 impl ShortRead {
-    /// Whether it is read-ahead for certain. The kernel reads a page for which a program waits by itself.
+    /// Whether it is read-ahead for certain. The kernel reads a page for which a program waits by
+    /// itself.
     pub(crate) fn is_ahead(&self) -> bool {
         self.range.end - self.range.start > page()
     }
@@ -39,9 +41,11 @@ pub(crate) struct BlockedWrite {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Answer,
-    /// Answer, and call `KernelLength::processed` when the thread has run. The kernel may take its length from this answer.
+    /// Answer, and call `KernelLength::processed` when the thread has run. The kernel may take its
+    /// length from this answer.
     Shorten,
-    /// Read again after a pause. The file may have grown, or the kernel may have learned its length.
+    /// Read again after a pause. The file may have grown, or the kernel may have learned its
+    /// length.
     Wait,
     /// Read again when this thread has run, and call `KernelLength::end_wait` before.
     WaitFor(u32),
@@ -51,8 +55,9 @@ pub(crate) enum Verdict {
 }
 
 impl KernelLength {
-    /// Whether a read may end before the kernel's length. The kernel takes no shorter length once a write across it has begun, and the mount
-    /// learns of that write only after it has got the pages of this read.
+    /// Whether a read may end before the kernel's length. The kernel takes no shorter length once a
+    /// write across it has begun, and the mount learns of that write only after it has got the
+    /// pages of this read.
     pub(crate) fn may_be_cut(&self, read: &ShortRead) -> bool {
         read.end < self.bound.length
     }
@@ -84,7 +89,8 @@ impl KernelLength {
         verdict
     }
 
-    /// Notes that the kernel has processed a read with `Verdict::Shorten`. That disturbs the other reads like a notification.
+    /// Notes that the kernel has processed a read with `Verdict::Shorten`. That disturbs the other
+    /// reads like a notification.
     pub(crate) fn processed(&mut self, now: Instant) {
         self.shrinking.get_or_insert_default().is_shortening = false;
         self.notified(Duration::ZERO, now);
@@ -138,7 +144,8 @@ impl KernelLength {
             }
             return Verdict::Wait;
         }
-        // Read-ahead can wait in the kernel for any time before it arrives, and so can a read that the previous process has not answered.
+        // Read-ahead can wait in the kernel for any time before it arrives, and so can a read that
+        // the previous process has not answered.
         let is_inherited = (shrinking.resumed).is_some_and(|at| read.received < at + RESUMING_MAX);
         let may_be_old =
             is_inherited || read.is_ahead() || is_recent(self.disturbed, read.received);
@@ -150,7 +157,8 @@ impl KernelLength {
             .sent
             .filter(|it| it.thread == read.thread && it.thread != 0);
         let is_new = (self.bound).is_after_notifications(read, failed, own.map(|it| it.at));
-        // Behind the kernel's length, programs would not see the zeros. Before it, the write does not keep the kernel from taking a length.
+        // Behind the kernel's length, programs would not see the zeros. Before it, the write does
+        // not keep the kernel from taking a length.
         let length = self.bound.length;
         let crosses = |write: &BlockedWrite| write.range.start < length && length < write.range.end;
         let is_ignored = is_growing || read.blocked_writes.iter().any(crosses);

@@ -1,7 +1,8 @@
 //! Memory of a client on this host, into which a server may write.
 //!
-//! The client can change the bytes at any time, so there is never a reference to them. Only the kernel accesses
-//! them: it copies bytes, or lets a device write to the pages. A page that is missing is an error and not a signal.
+//! The client can change the bytes at any time, so there is never a reference to them. Only the
+//! kernel accesses them: it copies bytes, or lets a device write to the pages. A page that is
+//! missing is an error and not a signal.
 
 use std::{fmt, ops::Range, ptr::NonNull, sync::Arc};
 
@@ -52,8 +53,8 @@ impl ForeignBuf {
         unsafe { self.memory.base().add(self.start) }
     }
 
-    /// The same buffer, which tells `lender` when this process no longer uses it, also not in operations of devices whose callers have
-    /// stopped waiting.
+    /// The same buffer, which tells `lender` when this process no longer uses it, also not in
+    /// operations of devices whose callers have stopped waiting.
     #[must_use]
     pub fn lent_by(mut self, lender: Arc<dyn Lender>, number: usize) -> Self {
         self.lender = Some((lender, number));

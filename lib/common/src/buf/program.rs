@@ -1,11 +1,14 @@
 //! Memory of a program, at the mount (protocol ZC1 to ZC6).
 //!
-//! At any time, a program can change this memory, make its file shorter, or keep the locks of the file. A missing page would kill a process
-//! that touches it. So **this process uses its own instructions only if the file is sealed against shrinking.** Otherwise the kernel
-//! copies the bytes, and reports a missing page as an error. The file is not read or written either, because write(2) waits for a lock.
+//! At any time, a program can change this memory, make its file shorter, or keep the locks of the
+//! file. A missing page would kill a process that touches it. So **this process uses its own
+//! instructions only if the file is sealed against shrinking.** Otherwise the kernel copies the
+//! bytes, and reports a missing page as an error. The file is not read or written either, because
+//! write(2) waits for a lock.
 //!
-//! A range can be lent to a transport, which puts the bytes of a read there or takes those of a write from there. Invariant: **after the `Loan` was
-//! dropped, nothing writes to the range,** however late a server answers.
+//! A range can be lent to a transport, which puts the bytes of a read there or takes those of a
+//! write from there. Invariant: **after the `Loan` was dropped, nothing writes to the range,**
+//! however late a server answers.
 
 use std::{
     fmt, io,
@@ -95,7 +98,8 @@ impl ProgramMemory {
         })
     }
 
-    /// Whether this process may touch it. Otherwise only the program can verify bytes that a transport has put there.
+    /// Whether this process may touch it. Otherwise only the program can verify bytes that a
+    /// transport has put there.
     pub fn is_sealed(&self) -> bool {
         self.is_sealed
     }
@@ -109,12 +113,14 @@ impl ProgramMemory {
     /// Fills `bytes` from the memory.
     ///
     /// # Errors
-    /// `FAULT` when the range is not inside of the memory, or the program has made the file shorter.
+    /// `FAULT` when the range is not inside of the memory, or the program has made the file
+    /// shorter.
     pub fn read(&self, offset: usize, bytes: &mut [u8]) -> Result<(), Errno> {
         let Some(start) = self.sealed(offset, bytes.len()) else {
             return self.mapping.copy_from(offset, bytes);
         };
-        // SAFETY: the range is mapped and has pages. If the program changes it meanwhile, the copy has some old and some new bytes.
+        // SAFETY: the range is mapped and has pages. If the program changes it meanwhile, the copy
+        // has some old and some new bytes.
         unsafe { ptr::copy_nonoverlapping(start, bytes.as_mut_ptr(), bytes.len()) };
         Ok(())
     }
@@ -127,7 +133,8 @@ impl ProgramMemory {
         let Some(start) = self.sealed(offset, bytes.len()) else {
             return self.mapping.copy_to(offset, bytes);
         };
-        // SAFETY: the range is mapped and has pages, and this process decides nothing by their content.
+        // SAFETY: the range is mapped and has pages, and this process decides nothing by their
+        // content.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), start, bytes.len()) };
         Ok(())
     }
@@ -137,8 +144,8 @@ impl ProgramMemory {
         self.mapping.unmap_pages(offset, length);
     }
 
-    /// Lends a range for one I/O. A network card gets it only if the whole memory `may_be_pinned`. `None` if the range is not
-    /// inside of it.
+    /// Lends a range for one I/O. A network card gets it only if the whole memory `may_be_pinned`.
+    /// `None` if the range is not inside of it.
     pub fn lend(
         self: &Arc<Self>,
         range: Range<usize>,
@@ -162,12 +169,14 @@ pub struct Lending(());
 
 impl Lending {
     /// # Safety
-    /// Each result of `lend`, and so each future that gets this, must be dropped before its borrow ends. It must not be leaked.
+    /// Each result of `lend`, and so each future that gets this, must be dropped before its borrow
+    /// ends. It must not be leaked.
     pub unsafe fn new() -> Self {
         Self(())
     }
 
-    /// Lends `bytes` for one read. A network card does not get them, because registering memory for a single read takes longer than a copy.
+    /// Lends `bytes` for one read. A network card does not get them, because registering memory for
+    /// a single read takes longer than a copy.
     pub fn lend(self, bytes: &mut [u8]) -> BorrowedLoan<'_> {
         let range = 0..bytes.len();
         // SAFETY: only the loan has the mapping, and it refuses all accesses after it was dropped.
@@ -208,7 +217,8 @@ impl Watch for Unwatched {
     }
 }
 
-/// Looks at each access to a lent range, because a thread sleeps there while the program punches a hole.
+/// Looks at each access to a lent range, because a thread sleeps there while the program punches a
+/// hole.
 pub trait Watch: Send + Sync {
     /// Runs the access, or refuses it by not calling it.
     fn run(&self, access: &mut dyn FnMut());
@@ -304,7 +314,8 @@ impl ProgramBuf {
         self.len() == 0
     }
 
-    /// Calls `access` with the position of a part in the memory. `None` if the access is refused or fails.
+    /// Calls `access` with the position of a part in the memory. `None` if the access is refused or
+    /// fails.
     fn access<T>(
         &self,
         part: &Range<usize>,
@@ -327,7 +338,8 @@ impl ProgramBuf {
             .is_some()
     }
 
-    /// Fills the range with zeros behind the `length` bytes that `verify` has accepted. Returns false if that is refused or fails.
+    /// Fills the range with zeros behind the `length` bytes that `verify` has accepted. Returns
+    /// false if that is refused or fails.
     pub fn pad(&self, length: usize) -> bool {
         static ZEROS: [u8; 16 << 10] = [0; _];
         (length..self.len()).step_by(ZEROS.len()).all(|start| {
@@ -339,8 +351,8 @@ impl ProgramBuf {
         })
     }
 
-    /// Lends a part of the range for a read of its own. That loan ends with this one at the latest. `None` if this one has ended, or the
-    /// part is not inside of it.
+    /// Lends a part of the range for a read of its own. That loan ends with this one at the latest.
+    /// `None` if this one has ended, or the part is not inside of it.
     pub fn lend_part(&self, part: Range<usize>) -> Option<Loan> {
         let (lent, mut state) = (&*self.0, self.0.state.lock());
         (!state.has_ended && part.start.max(part.end) <= self.len()).then_some(())?;
@@ -352,8 +364,9 @@ impl ProgramBuf {
         Some(loan)
     }
 
-    /// Ends the loans of parts that cover the range in this order, after their reads have succeeded. Each has a buffer if its bytes are
-    /// there instead. Returns false if these cannot be copied.
+    /// Ends the loans of parts that cover the range in this order, after their reads have
+    /// succeeded. Each has a buffer if its bytes are there instead. Returns false if these cannot
+    /// be copied.
     pub fn join_parts(
         &self,
         parts: impl IntoIterator<Item = (Loan, Option<RegisteredBuf>)>,
@@ -383,15 +396,16 @@ impl ProgramBuf {
         start == self.len()
     }
 
-    /// Receives what a socket has into a part of the range, without waiting. `None` if that is refused or the memory has failed. The bytes are
-    /// still in the socket then.
+    /// Receives what a socket has into a part of the range, without waiting. `None` if that is
+    /// refused or the memory has failed. The bytes are still in the socket then.
     ///
     /// # Errors
     /// Those of the socket, and `WouldBlock`.
     pub fn receive(&self, socket: BorrowedFd<'_>, part: Range<usize>) -> io::Result<Option<usize>> {
         let received = self.access(&part, |memory, start| {
             let start = memory.mapping.base().as_ptr().wrapping_add(start);
-            // SAFETY: the kernel writes only to the part, to which there is no reference. It reports a missing page as an error.
+            // SAFETY: the kernel writes only to the part, to which there is no reference. It
+            // reports a missing page as an error.
             let count = unsafe {
                 libc::recv(
                     socket.as_raw_fd(),
@@ -408,8 +422,9 @@ impl ProgramBuf {
         received.transpose()
     }
 
-    /// Compares the first `length` bytes with their checksum, or leaves that to the program if the memory is not sealed (`Loan::unverified`).
-    /// Returns false if bytes are wrong or missing. Wrong ones are replaced by zeros, because a damaged disk may have returned those of another
+    /// Compares the first `length` bytes with their checksum, or leaves that to the program if the
+    /// memory is not sealed (`Loan::unverified`). Returns false if bytes are wrong or missing.
+    /// Wrong ones are replaced by zeros, because a damaged disk may have returned those of another
     /// file.
     pub fn verify(&self, length: usize, expected: Checksum) -> bool {
         if !self.0.memory.is_sealed {
@@ -430,13 +445,14 @@ impl ProgramBuf {
         false
     }
 
-    /// Lets `look` see a part of the range. `None` if that is refused, or the memory is not sealed. **The bytes can change meanwhile,** so `look`
-    /// may only copy them, pass them to the kernel or compute their checksum. It must not wait.
+    /// Lets `look` see a part of the range. `None` if that is refused, or the memory is not sealed.
+    /// **The bytes can change meanwhile,** so `look` may only copy them, pass them to the kernel or
+    /// compute their checksum. It must not wait.
     pub fn load<T>(&self, part: Range<usize>, mut look: impl FnMut(&[u8]) -> T) -> Option<T> {
         self.access(&part, |memory, start| {
             let start = memory.sealed(start, part.len())?;
-            // SAFETY: the range is mapped and has pages. The program can change it, but the reference is only used to load bytes, and no branch or
-            // address depends on them.
+            // SAFETY: the range is mapped and has pages. The program can change it, but the
+            // reference is only used to load bytes, and no branch or address depends on them.
             Some(look(unsafe { slice::from_raw_parts(start, part.len()) }))
         })
     }
@@ -449,7 +465,8 @@ impl ProgramBuf {
         Some(copy.freeze())
     }
 
-    /// Whether an access was refused, or bytes did not match their checksum. The program may have caused that.
+    /// Whether an access was refused, or bytes did not match their checksum. The program may have
+    /// caused that.
     pub fn was_damaged(&self) -> bool {
         self.0.state.lock().was_damaged
     }
@@ -459,12 +476,14 @@ impl ProgramBuf {
         self.0.state.lock().was_damaged = true;
     }
 
-    /// Notes that a write from this range was given up, and that no attempt of it can run any more. It can be made again from a copy.
+    /// Notes that a write from this range was given up, and that no attempt of it can run any more.
+    /// It can be made again from a copy.
     pub fn withdraw(&self) {
         self.0.state.lock().is_withdrawn = true;
     }
 
-    /// The whole memory, for its registration with a device, and the position of the range in it. `None` if it must not be pinned.
+    /// The whole memory, for its registration with a device, and the position of the range in it.
+    /// `None` if it must not be pinned.
     pub fn region(&self) -> Option<(RegionHandle<'_>, usize)> {
         let Lent { memory, range, .. } = &*self.0;
         let (start, length) = (memory.mapping.base(), memory.mapping.size());
@@ -477,13 +496,15 @@ impl ProgramBuf {
         self.0.may_be_pinned.then_some((handle, range.start))
     }
 
-    /// Whether both ranges need the same registration with a device, or none. Otherwise one program could delay the reads of another.
+    /// Whether both ranges need the same registration with a device, or none. Otherwise one program
+    /// could delay the reads of another.
     pub fn is_registered_like(&self, other: &Self) -> bool {
         let memory = |it: &Self| it.0.may_be_pinned.then_some(Arc::as_ptr(&it.0.memory));
         memory(self) == memory(other)
     }
 
-    /// Notes that a device may write to the range from now on. Returns false if the loan has ended: then it must not get the range.
+    /// Notes that a device may write to the range from now on. Returns false if the loan has ended:
+    /// then it must not get the range.
     pub fn give_to_device(&self, shut_out: ShutOut) -> bool {
         let mut state = self.0.state.lock();
         state.device = Some(shut_out).filter(|_| !state.has_ended);

@@ -1,11 +1,14 @@
-//! Memory for slabs that another process of this host can access: one file in memory (memfd) for each pool. A slab uses
-//! a range of the file. A transport passes the file's descriptor to a server, and names buffers by their position in it.
+//! Memory for slabs that another process of this host can access: one file in memory (memfd) for
+//! each pool. A slab uses a range of the file. A transport passes the file's descriptor to a
+//! server, and names buffers by their position in it.
 //!
-//! The file is much larger than the memory in use: only the ranges of slabs have pages and are mapped. It is sealed, so
-//! no process can change its size and thereby make an access of another process fail.
+//! The file is much larger than the memory in use: only the ranges of slabs have pages and are
+//! mapped. It is sealed, so no process can change its size and thereby make an access of another
+//! process fail.
 //!
-//! Invariant: a range is used again only when no other process can write to it any more. If that is not certain, the
-//! owner of a buffer calls `retire`, and the range of its slab is never used again.
+//! Invariant: a range is used again only when no other process can write to it any more. If that is
+//! not certain, the owner of a buffer calls `retire`, and the range of its slab is never used
+//! again.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -30,8 +33,8 @@ use rustix::{
 use super::{BUF_ALIGN, HUGE_PAGE_BYTES};
 use crate::sync::Mutex;
 
-/// How many retired ranges are freed again later. A server that noticed the end of its connection too late may have
-/// written to them, and thereby allocated their pages again.
+/// How many retired ranges are freed again later. A server that noticed the end of its connection
+/// too late may have written to them, and thereby allocated their pages again.
 const FREED_AGAIN: usize = 256;
 
 /// The file in memory that holds the slabs of one pool, so that servers on this host can access
@@ -46,8 +49,9 @@ pub struct SharedMemory {
     is_used_up: AtomicBool,
 }
 
-/// Is set in the process that made it, and in no child that was forked: the memory belongs to the parent, although the
-/// child has the descriptor. A process id would not do, because ids are used again.
+/// Is set in the process that made it, and in no child that was forked: the memory belongs to the
+/// parent, although the child has the descriptor. A process id would not do, because ids are used
+/// again.
 #[derive(Debug)]
 struct OwnerMark(NonNull<AtomicBool>);
 
@@ -63,14 +67,16 @@ impl OwnerMark {
         let page =
             unsafe { mmap_anonymous(ptr::null_mut(), BUF_ALIGN, access, MapFlags::PRIVATE)? };
         let mark = Self(NonNull::new(page.cast()).ok_or(io::ErrorKind::OutOfMemory)?);
-        // SAFETY: only this value uses the page. In a child, the kernel replaces it by zeros, which are a valid `false`.
+        // SAFETY: only this value uses the page. In a child, the kernel replaces it by zeros, which
+        // are a valid `false`.
         unsafe { madvise(page, BUF_ALIGN, Advice::LinuxWipeOnFork)? };
         mark.get().store(true, Ordering::Relaxed);
         Ok(mark)
     }
 
     fn get(&self) -> &AtomicBool {
-        // SAFETY: the page is mapped as long as `self` exists, and contains zeros or what `new` has stored.
+        // SAFETY: the page is mapped as long as `self` exists, and contains zeros or what `new` has
+        // stored.
         unsafe { self.0.as_ref() }
     }
 }
@@ -89,8 +95,9 @@ impl AsFd for SharedMemory {
 }
 
 impl SharedMemory {
-    /// The size of the file. Retired ranges are lost, so it must be large enough for the life of a process: here for
-    /// 32,768 retired slabs of 2 MiB. Servers map the whole file, so it must also be small enough for many clients.
+    /// The size of the file. Retired ranges are lost, so it must be large enough for the life of a
+    /// process: here for 32,768 retired slabs of 2 MiB. Servers map the whole file, so it must also
+    /// be small enough for many clients.
     pub const BYTES: usize = 64 << 30;
 
     pub(super) fn new() -> io::Result<Self> {
@@ -154,9 +161,10 @@ impl SharedMemory {
         // A forked child could change the buffers of its parent.
         advise(Advice::LinuxDontFork)?;
         if bytes >= HUGE_PAGE_BYTES {
-            // Most systems do not use huge pages for shared memory by themselves, and disks are up to twice as fast with them. The kernel
-            // makes one only where a small page is. With all small pages, it would clear them, clear the huge page, and copy them.
-            // Kernels before 6.1 do not know this advice, which only costs speed.
+            // Most systems do not use huge pages for shared memory by themselves, and disks are up
+            // to twice as fast with them. The kernel makes one only where a small page is. With all
+            // small pages, it would clear them, clear the huge page, and copy them. Kernels before
+            // 6.1 do not know this advice, which only costs speed.
             for huge in (0..bytes).step_by(HUGE_PAGE_BYTES) {
                 let page = start.wrapping_byte_add(huge);
                 // SAFETY: as above.
@@ -166,7 +174,8 @@ impl SharedMemory {
             // SAFETY: as above.
             let _huge = unsafe { libc::madvise(start, bytes, libc::MADV_COLLAPSE) };
         }
-        // If this were left to the first access, the kernel would kill the process when no memory is left.
+        // If this were left to the first access, the kernel would kill the process when no memory
+        // is left.
         match advise(Advice::LinuxPopulateWrite) {
             // Kernels before 5.14 do not know this advice.
             Err(Errno::INVAL) => {
@@ -238,7 +247,8 @@ impl FreeRanges {
         if let Some(offset) = self.offsets.get_mut(&bytes).and_then(Vec::pop) {
             return Some(offset);
         }
-        // Smaller ranges are cut from one of this size, so each range is aligned to its own size or to a huge page.
+        // Smaller ranges are cut from one of this size, so each range is aligned to its own size or
+        // to a huge page.
         let whole = bytes.max(HUGE_PAGE_BYTES);
         let first = self.unused;
         let end = first
@@ -266,7 +276,8 @@ pub(super) struct SharedRange {
 }
 
 impl SharedRange {
-    /// Takes a range of zeroed memory, whose size is a power of two. Returns `None` when there is none.
+    /// Takes a range of zeroed memory, whose size is a power of two. Returns `None` when there is
+    /// none.
     pub(super) fn take(memory: &Arc<SharedMemory>, bytes: usize) -> Option<Self> {
         if !memory.is_own() {
             return None;

@@ -1,11 +1,14 @@
-//! Slabs: large allocations that are divided into extents of equal size. They use huge pages where possible.
+//! Slabs: large allocations that are divided into extents of equal size. They use huge pages where
+//! possible.
 //!
-//! A disk transfers 1 MiB in one request only if the memory is mostly contiguous, because a request has a limited
-//! number of segments (254 with virtio), and 1 MiB of scattered pages needs 256. Slabs are also the units that a
-//! transport or an io_uring registers, so one registration serves many small buffers.
+//! A disk transfers 1 MiB in one request only if the memory is mostly contiguous, because a request
+//! has a limited number of segments (254 with virtio), and 1 MiB of scattered pages needs 256.
+//! Slabs are also the units that a transport or an io_uring registers, so one registration serves
+//! many small buffers.
 //!
-//! A slab without used extents is idle. A pool keeps a limited amount of idle slabs, the most recently used ones.
-//! Allocations use the oldest slab that has a free extent, so that after a burst the newer slabs become idle.
+//! A slab without used extents is idle. A pool keeps a limited amount of idle slabs, the most
+//! recently used ones. Allocations use the oldest slab that has a free extent, so that after a
+//! burst the newer slabs become idle.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System, handle_alloc_error},
@@ -31,7 +34,8 @@ const EXTENTS: usize = 16;
 
 static NEXT_REGION: AtomicU64 = AtomicU64::new(1);
 
-/// One allocation. A transport registers it once, by its `id`, and keeps the registration while the slab lives.
+/// One allocation. A transport registers it once, by its `id`, and keeps the registration while the
+/// slab lives.
 pub(super) struct Slab {
     start: NonNull<u8>,
     bytes: usize,
@@ -101,20 +105,22 @@ unsafe impl Sync for Memory {}
 impl Drop for Memory {
     fn drop(&mut self) {
         if let Self::Private(start, layout) = self {
-            // SAFETY: the memory was allocated in `allocate_private` with this layout, and is freed only here.
+            // SAFETY: the memory was allocated in `allocate_private` with this layout, and is freed
+            // only here.
             unsafe { System.dealloc(start.as_ptr(), *layout) };
         }
     }
 }
 
-// SAFETY: the memory is plain bytes. The views of its extents determine which code can access which part.
+// SAFETY: the memory is plain bytes. The views of its extents determine which code can access which
+// part.
 unsafe impl Send for Slab {}
 // SAFETY: as for Send.
 unsafe impl Sync for Slab {}
 
 impl Slab {
-    /// Allocates zeroed memory for extents of this size, which is a power of two and at least `BUF_ALIGN`. The memory is
-    /// in `shared` if that is given and has any left.
+    /// Allocates zeroed memory for extents of this size, which is a power of two and at least
+    /// `BUF_ALIGN`. The memory is in `shared` if that is given and has any left.
     fn allocate(bytes: usize, extent_bytes: usize, shared: Option<&Arc<SharedMemory>>) -> Self {
         let shared = shared.and_then(|memory| SharedRange::take(memory, bytes));
         let (start, memory) = match shared {
@@ -190,8 +196,8 @@ fn allocate_private(bytes: usize) -> (NonNull<u8>, Layout) {
     let align = if huge { HUGE_PAGE_BYTES } else { BUF_ALIGN };
     let layout =
         Layout::from_size_align(bytes, align).expect("sizes of buffers are far below isize::MAX");
-    // This does not use the global allocator, which may return memory that was touched before and consists of small
-    // pages.
+    // This does not use the global allocator, which may return memory that was touched before and
+    // consists of small pages.
     //
     // SAFETY: the size of the layout is not zero, because extents have at least BUF_ALIGN bytes.
     let start = unsafe { System.alloc(layout) };
@@ -277,7 +283,8 @@ impl FreeExtents {
         }
     }
 
-    /// Removes the free extents of a slab that is in use. The caller drops them after it has released the lock.
+    /// Removes the free extents of a slab that is in use. The caller drops them after it has
+    /// released the lock.
     pub(super) fn forget(&mut self, slab: &Slab) -> Option<Arc<Slab>> {
         let free = self.slabs.remove(&(slab.extent_bytes, slab.id()))?;
         Some(free.slab)
@@ -289,8 +296,8 @@ impl FreeExtents {
         self.take_surplus(idle_bytes_max, newest)
     }
 
-    /// Removes idle slabs, of any size, that exceed the limit of the pool, up to the `newest` one in the order of `idle_count`. The caller
-    /// frees them after it has released the lock.
+    /// Removes idle slabs, of any size, that exceed the limit of the pool, up to the `newest` one
+    /// in the order of `idle_count`. The caller frees them after it has released the lock.
     pub(super) fn take_surplus(&mut self, idle_bytes_max: usize, newest: u64) -> Vec<Arc<Slab>> {
         let mut surplus = Vec::new();
         while self.idle_bytes > idle_bytes_max
@@ -304,8 +311,8 @@ impl FreeExtents {
     }
 }
 
-/// Allocates a new slab. It has several extents if that is useful and within the limit of the pool. Returns the first
-/// extent and the others.
+/// Allocates a new slab. It has several extents if that is useful and within the limit of the pool.
+/// Returns the first extent and the others.
 pub(super) fn cut(
     extent_bytes: usize,
     idle_bytes_max: usize,

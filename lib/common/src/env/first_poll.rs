@@ -1,11 +1,12 @@
 //! Tasks whose first part runs on the thread that starts them (`Env::start_here`).
 //!
-//! The first poll gets a waker of our own. If the future has to wait, this waker keeps it. The first wake-up gives the
-//! future to the runtime, which polls it as a usual task. It then registers the waker of that task wherever it still
-//! waits, as a future has to do in each poll. So later wake-ups of the first waker mean nothing.
+//! The first poll gets a waker of our own. If the future has to wait, this waker keeps it. The
+//! first wake-up gives the future to the runtime, which polls it as a usual task. It then registers
+//! the waker of that task wherever it still waits, as a future has to do in each poll. So later
+//! wake-ups of the first waker mean nothing.
 //!
-//! Tasks that are started meanwhile without a need for their result (`Env::spawn_detached`) are polled next, on the same
-//! thread.
+//! Tasks that are started meanwhile without a need for their result (`Env::spawn_detached`) are
+//! polled next, on the same thread.
 
 use std::{
     cell::RefCell,
@@ -29,8 +30,8 @@ thread_local! {
     static NEXT: RefCell<Option<VecDeque<Boxed<()>>>> = const { RefCell::new(None) };
 }
 
-/// Polls a future once, and then those that were passed to `run_next` meanwhile. If one has to wait, it becomes a task
-/// when it is woken.
+/// Polls a future once, and then those that were passed to `run_next` meanwhile. If one has to
+/// wait, it becomes a task when it is woken.
 pub(super) fn run(future: Boxed<()>) {
     let Err(future) = run_next(future) else {
         return;
@@ -66,7 +67,8 @@ pub(super) fn counted<T: Send + 'static>(
     }))
 }
 
-/// Polls a future after the first poll that is under way on this thread. Returns the future if there is none.
+/// Polls a future after the first poll that is under way on this thread. Returns the future if
+/// there is none.
 pub(super) fn run_next(future: Boxed<()>) -> Result<(), Boxed<()>> {
     NEXT.with_borrow_mut(|next| match next {
         Some(next) => {

@@ -1,8 +1,8 @@
-//! Threads that each have a runtime of their own (protocol BA5). A task stays on its thread, so its sockets, timers and
-//! the tasks that it starts with `Env::spawn_here` wake no other thread.
+//! Threads that each have a runtime of their own (protocol BA5). A task stays on its thread, so its
+//! sockets, timers and the tasks that it starts with `Env::spawn_here` wake no other thread.
 //!
-//! `Env::spawn` still gives a task to the shared runtime of the process. So work for the whole process, such as the
-//! renewal of leases, never waits for one of these threads.
+//! `Env::spawn` still gives a task to the shared runtime of the process. So work for the whole
+//! process, such as the renewal of leases, never waits for one of these threads.
 
 use std::{
     cell::OnceCell,
@@ -48,8 +48,8 @@ pub(super) fn note_work() {
     THIS.with(|this| this.get().map(|this| this.has_work.notify_one()));
 }
 
-/// Keeps a short timer running while the thread has work. Otherwise the time limit of each request would be the earliest one, for which tokio
-/// wakes its own thread with two system calls.
+/// Keeps a short timer running while the thread has work. Otherwise the time limit of each request
+/// would be the earliest one, for which tokio wakes its own thread with two system calls.
 async fn tick(has_work: &Notify) {
     loop {
         has_work.notified().await;
@@ -106,7 +106,8 @@ impl IoThread {
 }
 
 impl IoThreads {
-    /// Starts `count` threads, and 64 at most. 0 means one for each processor, up to `automatic_max`. Must be called on the shared runtime.
+    /// Starts `count` threads, and 64 at most. 0 means one for each processor, up to
+    /// `automatic_max`. Must be called on the shared runtime.
     pub fn new(count: u32, automatic_max: usize) -> Self {
         let processors = thread::available_parallelism().map_or(1, NonZero::get);
         let count = match count {
@@ -122,8 +123,8 @@ impl IoThreads {
         Self((0..count.min(THREADS_MAX)).map_while(start).collect())
     }
 
-    /// Runs a future on the thread that has the fewest, or on the shared runtime if no thread could be started. Dropping the
-    /// result aborts it.
+    /// Runs a future on the thread that has the fewest, or on the shared runtime if no thread could
+    /// be started. Dropping the result aborts it.
     pub async fn run(&self, future: impl Future<Output = ()> + Send + 'static) {
         struct Aborts(AbortHandle);
 
@@ -160,7 +161,8 @@ impl<T> fmt::Debug for PerThread<T> {
 }
 
 impl<T> PerThread<T> {
-    /// The value of this thread, which `make` makes at the first call. `None` if this is no I/O thread.
+    /// The value of this thread, which `make` makes at the first call. `None` if this is no I/O
+    /// thread.
     pub fn get(&self, make: impl FnOnce() -> T) -> Option<&T> {
         let number = THIS.with(|this| Some(this.get()?.number))?;
         Some(self.0[number].get_or_init(make))

@@ -1,5 +1,5 @@
-//! Lets a thread of the runtime look for work for a moment instead of sleeping (protocol BA6). Waking a thread takes about as long as a read of
-//! an NVMe disk.
+//! Lets a thread of the runtime look for work for a moment instead of sleeping (protocol BA6).
+//! Waking a thread takes about as long as a read of an NVMe disk.
 
 use std::{num::NonZero, sync::Arc, thread, time::Duration};
 
@@ -31,7 +31,8 @@ impl Shared {
 }
 
 impl Polling {
-    /// Polls for so many microseconds. A negative number means 50 on hosts with 16 or more processors, and 0 on others.
+    /// Polls for so many microseconds. A negative number means 50 on hosts with 16 or more
+    /// processors, and 0 on others.
     pub fn new(env: &Env, micros: i32) -> Self {
         let processors = thread::available_parallelism().map_or(1, NonZero::get);
         let automatic = if processors >= PROCESSORS_MIN {
@@ -57,7 +58,8 @@ impl Polling {
         self.0.as_ref().map_or(Duration::ZERO, |shared| shared.time)
     }
 
-    /// Notes that more work will probably arrive soon. One thread of this runtime then does not sleep for `time`.
+    /// Notes that more work will probably arrive soon. One thread of this runtime then does not
+    /// sleep for `time`.
     pub fn expect_work(&self) {
         let Some(shared) = self.0.clone() else {
             return;

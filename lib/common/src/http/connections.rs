@@ -1,5 +1,5 @@
-//! The connections of an admin port. Their number and duration are limited, so that they cannot use up the file
-//! descriptors of the process.
+//! The connections of an admin port. Their number and duration are limited, so that they cannot use
+//! up the file descriptors of the process.
 
 use std::{
     collections::VecDeque,
@@ -18,7 +18,8 @@ use tokio::{
 
 use crate::{env::Env, shutdown::Shutdown};
 
-/// The most connections. A further one closes the oldest, so that health checks and people can always connect.
+/// The most connections. A further one closes the oldest, so that health checks and people can
+/// always connect.
 const MAX: usize = 64;
 /// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -72,8 +73,8 @@ impl Connections {
     }
 }
 
-/// One connection. Reads and writes fail when its time limit is reached, or when it is closed in favour of a new
-/// connection.
+/// One connection. Reads and writes fail when its time limit is reached, or when it is closed in
+/// favour of a new connection.
 pub(super) struct Connection {
     env: Env,
     idle_limit: Duration,
@@ -94,7 +95,8 @@ impl Connection {
         });
     }
 
-    /// The result of polling the stream, or an error if the stream is not ready and the time limit was reached.
+    /// The result of polling the stream, or an error if the stream is not ready and the time limit
+    /// was reached.
     fn within<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -117,7 +119,8 @@ impl Read for Connection {
         let mut bytes = [0; 1024];
         let length = bytes.len().min(buf.remaining());
         let mut read = ReadBuf::new(&mut bytes[..length]);
-        // Reading does not restart the time limit, so a request that is sent byte by byte is limited as well.
+        // Reading does not restart the time limit, so a request that is sent byte by byte is
+        // limited as well.
         let polled = Pin::new(&mut self.stream).poll_read(context, &mut read);
         let polled = polled.map_ok(|()| buf.put_slice(read.filled()));
         self.within(context, polled)

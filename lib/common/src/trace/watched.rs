@@ -185,7 +185,8 @@ impl Watched {
             result,
             left_out,
             carries = (!carries.is_empty()).then(|| tracing::field::debug(&*carries)),
-            // This field is the last one because it contains spaces, and `penstock admin trace` parses these lines.
+            // This field is the last one because it contains spaces, and `penstock admin trace`
+            // parses these lines.
             steps = %Steps(&self.steps.borrow(), now),
             "{message}"
         );
@@ -196,8 +197,8 @@ impl Watched {
 impl Drop for Watched {
     fn drop(&mut self) {
         if !self.has_ended.get() && self.is_slow() {
-            // This can run outside of the runtime, so it cannot start the task that reports omitted lines. The next
-            // line that is logged contains their number.
+            // This can run outside of the runtime, so it cannot start the task that reports omitted
+            // lines. The next line that is logged contains their number.
             self.log("slow request has ended", Some("given up"));
         }
         let mut steps = self.steps.take();
@@ -217,7 +218,8 @@ impl Drop for Watched {
 /// The first line of a period that is left out.
 const LEFT_OUT_FIRST: LineDecision = LineDecision::LeaveOut { is_first: true };
 
-/// Logs at the end of the period how many lines were left out, unless a line that was logged meanwhile has said so.
+/// Logs at the end of the period how many lines were left out, unless a line that was logged
+/// meanwhile has said so.
 fn log_left_out_later(env: &Env) {
     let timer = env.clone();
     drop(env.spawn("slow-requests-left-out", async move {

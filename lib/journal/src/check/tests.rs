@@ -1,4 +1,5 @@
-//! Damages real journals of fjall (protocol DU6). These tests also fail if another release of fjall has another format.
+//! Damages real journals of fjall (protocol DU6). These tests also fail if another release of fjall
+//! has another format.
 
 use std::{fs, panic::catch_unwind};
 

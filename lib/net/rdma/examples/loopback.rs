@@ -1,7 +1,7 @@
 //! Connects queue pairs of this host's devices, transfers data in all ways, and compares it.
 //!
-//! Usage: `loopback [DEVICE [DEVICE]]`. Without arguments, both sides use the first device with an active port. The
-//! program prints what it did. Its exit status is 0 only if everything worked.
+//! Usage: `loopback [DEVICE [DEVICE]]`. Without arguments, both sides use the first device with an
+//! active port. The program prints what it did. Its exit status is 0 only if everything worked.
 #![allow(clippy::print_stdout, reason = "this is a program for a terminal")]
 
 use std::{
@@ -40,8 +40,8 @@ const PATIENCE: Timespec = Timespec {
     tv_nsec: 0,
 };
 
-/// One end of a connection, with memory of its own. The memory consists of atomic integers, so that reading it is
-/// defined also while a device writes.
+/// One end of a connection, with memory of its own. The memory consists of atomic integers, so that
+/// reading it is defined also while a device writes.
 struct Side {
     context: Arc<Context>,
     port: Port,
@@ -63,7 +63,8 @@ impl Side {
         let memory: Arc<[AtomicU64]> = (0..MEMORY_BYTES / 8).map(|_| AtomicU64::new(0)).collect();
         let start = NonNull::from(&*memory).cast();
         let access = Access::LOCAL_WRITE | Access::BIND_WINDOWS | remote_access;
-        // SAFETY: the region owns a reference to the memory, which is only accessed as atomic integers.
+        // SAFETY: the region owns a reference to the memory, which is only accessed as atomic
+        // integers.
         let region = unsafe {
             MemoryRegion::register(&domain, start, MEMORY_BYTES, access, memory.clone())
         }?;
@@ -133,7 +134,8 @@ impl Side {
             signaled: true,
             fenced: false,
         };
-        // SAFETY: the region exists as long as the queue pair, and its memory consists of atomic integers.
+        // SAFETY: the region exists as long as the queue pair, and its memory consists of atomic
+        // integers.
         Ok(unsafe { self.queue_pair.post_send(&[request]) }?)
     }
 
@@ -273,7 +275,8 @@ fn transfers(near: &Side, far: &Side) -> Outcome {
     Ok(())
 }
 
-/// Lets `near` read memory of `far` through a window, and checks that it cannot do so again after the invalidation.
+/// Lets `near` read memory of `far` through a window, and checks that it cannot do so again after
+/// the invalidation.
 fn window(near: &Side, far: &Side) -> Outcome {
     let windows = far.context.limits()?.windows;
     if windows == 0 {

@@ -21,18 +21,20 @@ use crate::{
 
 /// Receives the completions of one or more queue pairs.
 ///
-/// Programs either poll all the time, or poll until the queue is empty and then wait for a notification. The descriptor
-/// of the queue becomes readable with a notification. It does not block, so it can be used with `epoll`, for example as
+/// Programs either poll all the time, or poll until the queue is empty and then wait for a
+/// notification. The descriptor of the queue becomes readable with a notification. It does not
+/// block, so it can be used with `epoll`, for example as
 /// `tokio::io::unix::AsyncFd<Arc<CompletionQueue>>`:
 ///
 /// 1. Call `poll` until it returns nothing.
 /// 2. Call `request_notification`.
-/// 3. Call `poll` again, because a request may have completed between the first two steps. If it returns something,
-///    start again.
+/// 3. Call `poll` again, because a request may have completed between the first two steps. If it
+///    returns something, start again.
 /// 4. Wait until the descriptor is readable, call `take_notifications`, and start again.
 ///
-/// Each queue has a channel for notifications of its own, unlike in libibverbs, where queues can share one. So a
-/// notification always belongs to this queue, and taking and acknowledging it is one step.
+/// Each queue has a channel for notifications of its own, unlike in libibverbs, where queues can
+/// share one. So a notification always belongs to this queue, and taking and acknowledging it is
+/// one step.
 pub struct CompletionQueue {
     context: Arc<Context>,
     channel: NonNull<ffi::Channel>,
@@ -41,7 +43,8 @@ pub struct CompletionQueue {
     free_entries: AtomicU32,
 }
 
-// SAFETY: as for Context, the functions of libibverbs may be called by several threads at the same time.
+// SAFETY: as for Context, the functions of libibverbs may be called by several threads at the same
+// time.
 unsafe impl Send for CompletionQueue {}
 // SAFETY: as for Send.
 unsafe impl Sync for CompletionQueue {}
@@ -49,8 +52,8 @@ unsafe impl Sync for CompletionQueue {}
 impl CompletionQueue {
     /// Makes a queue for `entries` completions. Its queue pairs must not have more requests in all.
     ///
-    /// `vector` selects the interrupt, and thereby usually the processor that handles notifications. It must be less
-    /// than `Context::completion_vectors`.
+    /// `vector` selects the interrupt, and thereby usually the processor that handles
+    /// notifications. It must be less than `Context::completion_vectors`.
     ///
     /// # Errors
     /// An error of the driver.
@@ -89,7 +92,8 @@ impl CompletionQueue {
         self.raw.as_ptr()
     }
 
-    /// Reserves entries for a queue pair. A device that has more completions than entries loses some of them.
+    /// Reserves entries for a queue pair. A device that has more completions than entries loses
+    /// some of them.
     pub(crate) fn reserve(&self, entries: u32) -> Result<(), Error> {
         let reserve = |free: u32| free.checked_sub(entries);
         let reserved =
@@ -105,10 +109,11 @@ impl CompletionQueue {
         self.free_entries.fetch_add(entries, Ordering::Relaxed);
     }
 
-    /// Takes finished requests from the queue and returns them, at most as many as fit into `completions`.
+    /// Takes finished requests from the queue and returns them, at most as many as fit into
+    /// `completions`.
     ///
-    /// After a queue pair was dropped, some of its completions may still arrive. To avoid this, call
-    /// `QueuePair::fail` and poll until all its requests have completed, before dropping it.
+    /// After a queue pair was dropped, some of its completions may still arrive. To avoid this,
+    /// call `QueuePair::fail` and poll until all its requests have completed, before dropping it.
     ///
     /// # Errors
     /// An error of the driver. Then neither the queue nor its queue pairs can be used any more.
@@ -119,8 +124,8 @@ impl CompletionQueue {
             function: "polling",
         })?;
         let space = c_int::try_from(completions.len()).unwrap_or(c_int::MAX);
-        // SAFETY: the queue is valid. `Completion` has the layout of the library's structure, and there is space for as
-        // many.
+        // SAFETY: the queue is valid. `Completion` has the layout of the library's structure, and
+        // there is space for as many.
         let count = unsafe { poll(self.raw(), space, completions.as_mut_ptr().cast()) };
         match usize::try_from(count) {
             Ok(count) => Ok(&completions[..count]),
@@ -145,8 +150,8 @@ impl CompletionQueue {
         error::check("ibv_req_notify_cq", unsafe { request(self.raw(), 0) })
     }
 
-    /// Takes all notifications that have arrived, and returns their number. Afterwards the descriptor is not readable
-    /// until the next one.
+    /// Takes all notifications that have arrived, and returns their number. Afterwards the
+    /// descriptor is not readable until the next one.
     ///
     /// # Errors
     /// An error of the kernel, for example because the device was removed.
@@ -167,8 +172,8 @@ impl CompletionQueue {
             }
         };
         if count > 0 {
-            // SAFETY: the queue is valid. All notifications of the channel belong to it, and this acknowledges exactly
-            // those that were taken above.
+            // SAFETY: the queue is valid. All notifications of the channel belong to it, and this
+            // acknowledges exactly those that were taken above.
             unsafe { (functions.acknowledge_notifications)(self.raw(), count) };
         }
         result
@@ -204,8 +209,8 @@ impl fmt::Debug for CompletionQueue {
 
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
-        // SAFETY: all queue pairs of this queue hold a reference to it, so they have been destroyed. It is destroyed
-        // only here.
+        // SAFETY: all queue pairs of this queue hold a reference to it, so they have been
+        // destroyed. It is destroyed only here.
         let result = unsafe { (self.context.functions().destroy_completion_queue)(self.raw()) };
         if result != 0 {
             tracing::warn!(result, "cannot free a completion queue");
@@ -230,8 +235,9 @@ impl Completion {
         self.0.queue_pair
     }
 
-    /// What was done, or why the request failed. After the first failure, a queue pair does not work any more. All its
-    /// other requests then fail with `Flushed`, also those that were not `signaled`.
+    /// What was done, or why the request failed. After the first failure, a queue pair does not
+    /// work any more. All its other requests then fail with `Flushed`, also those that were not
+    /// `signaled`.
     ///
     /// # Errors
     /// The reason of the failure.
@@ -280,7 +286,8 @@ pub enum RequestError {
     /// The queue pair failed before this request was finished, or was moved to the error state.
     #[error("the queue pair failed before this request was finished")]
     Flushed,
-    /// The peer did not acknowledge the request, because its process, its host or the network is down.
+    /// The peer did not acknowledge the request, because its process, its host or the network is
+    /// down.
     #[error("the peer does not answer")]
     NoAnswer,
     /// The peer has not posted enough RECVs.
@@ -295,7 +302,8 @@ pub enum RequestError {
     /// The peer's memory cannot be accessed with this address and key.
     #[error("the peer refused the access to its memory")]
     RemoteAccess,
-    /// The peer refused the request for another reason, for example because the message was too long for it.
+    /// The peer refused the request for another reason, for example because the message was too
+    /// long for it.
     #[error("the peer refused the request")]
     RemoteRefusal,
     /// Another failure. The numbers have a meaning for the vendor of the device.

@@ -1,6 +1,7 @@
 //! Finds and opens devices.
 //!
-//! A `Context` is an open device. Everything else in this crate belongs to a context and keeps it open.
+//! A `Context` is an open device. Everything else in this crate belongs to a context and keeps it
+//! open.
 
 use std::{
     ffi::{CStr, c_int},
@@ -23,15 +24,16 @@ const DEVICE_FILES: &str = "/dev/infiniband";
 pub struct Device {
     /// The name, for example `mlx5_0`.
     pub name: String,
-    /// The NUMA node that the device is connected to. Threads and memory of this node reach it fastest.
+    /// The NUMA node that the device is connected to. Threads and memory of this node reach it
+    /// fastest.
     pub numa_node: Option<u32>,
 }
 
 /// Lists the devices that this process can open. There is at least one.
 ///
 /// # Errors
-/// The errors say why RDMA cannot be used on this host: `NoDevice`, `ModuleMissing`, `LibraryMissing`, `LibraryTooOld`
-/// or `DriverMissing`.
+/// The errors say why RDMA cannot be used on this host: `NoDevice`, `ModuleMissing`,
+/// `LibraryMissing`, `LibraryTooOld` or `DriverMissing`.
 pub fn devices() -> Result<Vec<Device>, Error> {
     let sysfs = Sysfs::of_kernel();
     let known = sysfs.devices();
@@ -101,7 +103,8 @@ impl DeviceList {
 
 impl Drop for DeviceList {
     fn drop(&mut self) {
-        // SAFETY: the list came from the library and is freed only here. Opened devices stay valid without it.
+        // SAFETY: the list came from the library and is freed only here. Opened devices stay valid
+        // without it.
         unsafe { (self.functions.free_device_list)(self.list.as_ptr()) };
     }
 }
@@ -113,8 +116,8 @@ pub struct Context {
     name: String,
 }
 
-// SAFETY: all functions of libibverbs may be called by several threads at the same time, except for the functions that
-// free an object. Those are called only in `drop`.
+// SAFETY: all functions of libibverbs may be called by several threads at the same time, except for
+// the functions that free an object. Those are called only in `drop`.
 unsafe impl Send for Context {}
 // SAFETY: as for Send.
 unsafe impl Sync for Context {}
@@ -158,7 +161,8 @@ impl Context {
         self.raw.as_ptr()
     }
 
-    /// The functions of the driver. A driver may replace them while it is in use, so they are read before each call.
+    /// The functions of the driver. A driver may replace them while it is in use, so they are read
+    /// before each call.
     pub(crate) fn driver(&self) -> *const ffi::Operations {
         // SAFETY: the context is valid as long as `self`. This only computes an address.
         unsafe { &raw const (*self.raw.as_ptr()).operations }
@@ -182,7 +186,8 @@ impl Context {
     /// An error of the driver, also if there is no such port.
     pub fn port(&self, number: u8) -> Result<Port, Error> {
         let mut attributes = ffi::PortAttributes::zeroed();
-        // SAFETY: both pointers are valid during the call. The function fills in a beginning of the structure.
+        // SAFETY: both pointers are valid during the call. The function fills in a beginning of the
+        // structure.
         let result = unsafe { (self.functions.query_port)(self.raw(), number, &mut attributes) };
         error::check("ibv_query_port", result)?;
         Ok(Sysfs::of_kernel().port(&self.name, number, &attributes))
@@ -213,7 +218,8 @@ impl fmt::Debug for Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: all objects of the context hold a reference to it, so they have been freed. It is closed only here.
+        // SAFETY: all objects of the context hold a reference to it, so they have been freed. It is
+        // closed only here.
         let result = unsafe { (self.functions.close_device)(self.raw()) };
         if result != 0 {
             tracing::warn!(device = self.name, result, "cannot close an RDMA device");
@@ -221,8 +227,8 @@ impl Drop for Context {
     }
 }
 
-/// Why the library could not open a device. It tries a second path after the first one, so the number of its error is
-/// often that of a missing file although permissions are the reason.
+/// Why the library could not open a device. It tries a second path after the first one, so the
+/// number of its error is often that of a missing file although permissions are the reason.
 fn refused(device: &str, source: io::Error) -> Error {
     match source.raw_os_error() {
         Some(libc::EACCES | libc::EPERM | libc::ENOENT) if has_device_files() => {
@@ -235,8 +241,8 @@ fn refused(device: &str, source: io::Error) -> Error {
     }
 }
 
-/// The limits of a device. Drivers may support less in combination, for example fewer requests if each has many
-/// segments.
+/// The limits of a device. Drivers may support less in combination, for example fewer requests if
+/// each has many segments.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// The number of ports.
@@ -255,7 +261,8 @@ pub struct Limits {
     pub incoming_reads: u8,
     /// The number of READs that a queue pair has under way at the same time.
     pub outgoing_reads: u8,
-    /// The number of memory windows whose keys are valid for one binding. It is 0 if the device does not support them.
+    /// The number of memory windows whose keys are valid for one binding. It is 0 if the device
+    /// does not support them.
     pub windows: u32,
 }
 
@@ -287,7 +294,8 @@ impl Limits {
 mod tests {
     use super::*;
 
-    /// This test runs on hosts with and without devices. It compares the result with the files of the kernel.
+    /// This test runs on hosts with and without devices. It compares the result with the files of
+    /// the kernel.
     #[test]
     fn the_list_has_devices_or_says_what_is_missing() {
         let known = Sysfs::of_kernel().devices();

@@ -106,8 +106,8 @@ impl Error {
     }
 }
 
-/// Converts the result of a function of libibverbs. Some return the number of the error, some its negative, and some
-/// return -1 and set `errno`.
+/// Converts the result of a function of libibverbs. Some return the number of the error, some its
+/// negative, and some return -1 and set `errno`.
 pub(crate) fn result_of(returned: c_int) -> io::Result<()> {
     match returned {
         0 => Ok(()),

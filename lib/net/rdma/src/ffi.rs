@@ -1,11 +1,14 @@
-//! The part of the C interface of libibverbs that this crate uses: structures, constants and functions.
+//! The part of the C interface of libibverbs that this crate uses: structures, constants and
+//! functions.
 //!
-//! Of structures that the library allocates, only the beginning is declared, up to the last field that we read. This is
-//! enough because we never copy them. Structures that we pass to the library are complete. The tests compare the layout
-//! with the header of rdma-core. The version that is part of each symbol (`IBVERBS_1.1`) selects the functions for
-//! these structures. rdma-core keeps them, so that old programs run with new versions of the library.
+//! Of structures that the library allocates, only the beginning is declared, up to the last field
+//! that we read. This is enough because we never copy them. Structures that we pass to the library
+//! are complete. The tests compare the layout with the header of rdma-core. The version that is
+//! part of each symbol (`IBVERBS_1.1`) selects the functions for these structures. rdma-core keeps
+//! them, so that old programs run with new versions of the library.
 //!
-//! Enums of C are declared as integers, because newer drivers may return values that we do not know.
+//! Enums of C are declared as integers, because newer drivers may return values that we do not
+//! know.
 
 mod library;
 
@@ -41,8 +44,8 @@ pub(crate) struct Context {
 /// An entry of `Operations` that we do not use.
 type Unused = Option<unsafe extern "C" fn()>;
 
-/// `struct ibv_context_ops`: the functions that the header of rdma-core defines inline, and which call the driver
-/// without going through the library.
+/// `struct ibv_context_ops`: the functions that the header of rdma-core defines inline, and which
+/// call the driver without going through the library.
 #[repr(C)]
 pub(crate) struct Operations {
     _before_alloc_window: [Unused; 7],
@@ -114,7 +117,8 @@ pub(crate) struct Window {
     pub(crate) remote_key: u32,
 }
 
-/// Types for which a value of only zero bytes is valid. C programs clear these structures before they fill them in.
+/// Types for which a value of only zero bytes is valid. C programs clear these structures before
+/// they fill them in.
 ///
 /// # Safety
 /// The type has no references, no enums of Rust, and nothing else for which zero is not a value.
@@ -222,7 +226,8 @@ pub(crate) const ACCESS_REMOTE_READ: c_uint = 1 << 2;
 pub(crate) const ACCESS_BIND_WINDOWS: c_uint = 1 << 4;
 pub(crate) const ACCESS_RELAXED_ORDERING: c_uint = 1 << 20;
 
-/// The type of a window whose key changes with each binding, and which requests of a queue pair bind.
+/// The type of a window whose key changes with each binding, and which requests of a queue pair
+/// bind.
 pub(crate) const WINDOW_TYPE_2: c_uint = 2;
 
 /// `struct ibv_qp_cap`.
@@ -343,7 +348,8 @@ pub(crate) struct Binding {
     pub(crate) access: c_uint,
 }
 
-/// `struct ibv_send_wr`. Its unions are declared with the members that we use, and padded to the size of the largest.
+/// `struct ibv_send_wr`. Its unions are declared with the members that we use, and padded to the
+/// size of the largest.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(crate) struct SendRequest {

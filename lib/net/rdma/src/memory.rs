@@ -1,9 +1,9 @@
 //! Memory that a device can access.
 //!
-//! A `MemoryRegion` is registered memory. Requests of this process name it with its local key (inside of a `Segment`),
-//! and peers name it with its remote key. Both are valid only for queue pairs of the same `ProtectionDomain`. The
-//! device checks keys, ranges and permissions of each access, so neither a wrong request nor a peer can reach other
-//! memory.
+//! A `MemoryRegion` is registered memory. Requests of this process name it with its local key
+//! (inside of a `Segment`), and peers name it with its remote key. Both are valid only for queue
+//! pairs of the same `ProtectionDomain`. The device checks keys, ranges and permissions of each
+//! access, so neither a wrong request nor a peer can reach other memory.
 
 use std::{
     any::Any,
@@ -17,14 +17,16 @@ use std::{
 
 use crate::{device::Context, error::Error, ffi};
 
-/// What regions, windows and queue pairs allow. Combine values with `|`. Everything allows local reads.
+/// What regions, windows and queue pairs allow. Combine values with `|`. Everything allows local
+/// reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access(c_uint);
 
 impl Access {
     /// The device can read the memory for requests of this process.
     pub const LOCAL_READ: Self = Self(0);
-    /// The device can also write to the memory for requests of this process, which RECV and READ need.
+    /// The device can also write to the memory for requests of this process, which RECV and READ
+    /// need.
     pub const LOCAL_WRITE: Self = Self(ffi::ACCESS_LOCAL_WRITE);
     /// Peers can READ.
     pub const REMOTE_READ: Self = Self(ffi::ACCESS_REMOTE_READ);
@@ -32,8 +34,9 @@ impl Access {
     pub const REMOTE_WRITE: Self = Self(ffi::ACCESS_REMOTE_WRITE);
     /// Windows can be bound to the region.
     pub const BIND_WINDOWS: Self = Self(ffi::ACCESS_BIND_WINDOWS);
-    /// The device may write the parts of a message in any order, which is faster on some hosts. All data is there when
-    /// the request completes, but polling the memory itself does not work. Devices without this option ignore it.
+    /// The device may write the parts of a message in any order, which is faster on some hosts. All
+    /// data is there when the request completes, but polling the memory itself does not work.
+    /// Devices without this option ignore it.
     pub const RELAXED_ORDERING: Self = Self(ffi::ACCESS_RELAXED_ORDERING);
 
     pub(crate) fn bits(self) -> c_uint {
@@ -55,7 +58,8 @@ pub struct ProtectionDomain {
     raw: NonNull<ffi::Domain>,
 }
 
-// SAFETY: as for Context, the functions of libibverbs may be called by several threads at the same time.
+// SAFETY: as for Context, the functions of libibverbs may be called by several threads at the same
+// time.
 unsafe impl Send for ProtectionDomain {}
 // SAFETY: as for Send.
 unsafe impl Sync for ProtectionDomain {}
@@ -93,7 +97,8 @@ impl fmt::Debug for ProtectionDomain {
 
 impl Drop for ProtectionDomain {
     fn drop(&mut self) {
-        // SAFETY: all objects of the domain hold a reference to it, so they have been freed. It is freed only here.
+        // SAFETY: all objects of the domain hold a reference to it, so they have been freed. It is
+        // freed only here.
         let result = unsafe { (self.context.functions().free_domain)(self.raw()) };
         if result != 0 {
             tracing::warn!(result, "cannot free a protection domain");
@@ -107,29 +112,33 @@ pub struct MemoryRegion {
     raw: NonNull<ffi::Region>,
     start: NonNull<u8>,
     length: usize,
-    /// Keeps the memory allocated. Dropped after the device has given up the memory, and never if it refuses.
+    /// Keeps the memory allocated. Dropped after the device has given up the memory, and never if
+    /// it refuses.
     owner: ManuallyDrop<Box<dyn Any + Send + Sync>>,
 }
 
-// SAFETY: the region gives out addresses and keys, but does not access the memory. The functions of libibverbs may be
-// called by several threads at the same time.
+// SAFETY: the region gives out addresses and keys, but does not access the memory. The functions of
+// libibverbs may be called by several threads at the same time.
 unsafe impl Send for MemoryRegion {}
 // SAFETY: as for Send.
 unsafe impl Sync for MemoryRegion {}
 
 impl MemoryRegion {
-    /// Registers `length` bytes from `start`. The kernel locks each page, so regions should be large and be reused.
+    /// Registers `length` bytes from `start`. The kernel locks each page, so regions should be
+    /// large and be reused.
     ///
-    /// `owner` keeps the memory allocated. It is dropped when the region is dropped, after the device has given up the
-    /// memory.
+    /// `owner` keeps the memory allocated. It is dropped when the region is dropped, after the
+    /// device has given up the memory.
     ///
     /// # Safety
-    /// - The memory is allocated, readable, and writable if `access` allows writes. It stays so until `owner` is
-    ///   dropped. A weak reference to the memory is not enough, because a peer may still have the remote key.
-    /// - If `access` allows remote writes, a peer that knows the remote key can write at any time while the region
-    ///   exists. No reference (`&` or `&mut`) to memory to which a peer may be writing is used. The protocol between
-    ///   both sides has to ensure this. A peer that breaks the protocol can change data, but cannot reach other memory.
-    ///   Memory that is referenced all the time must be in a region without remote writes, or behind a `MemoryWindow`.
+    /// - The memory is allocated, readable, and writable if `access` allows writes. It stays so
+    ///   until `owner` is dropped. A weak reference to the memory is not enough, because a peer may
+    ///   still have the remote key.
+    /// - If `access` allows remote writes, a peer that knows the remote key can write at any time
+    ///   while the region exists. No reference (`&` or `&mut`) to memory to which a peer may be
+    ///   writing is used. The protocol between both sides has to ensure this. A peer that breaks
+    ///   the protocol can change data, but cannot reach other memory. Memory that is referenced all
+    ///   the time must be in a region without remote writes, or behind a `MemoryWindow`.
     ///
     /// # Errors
     /// `LockedMemory` when the limit of locked memory is too low, or an error of the driver.
@@ -166,8 +175,8 @@ impl MemoryRegion {
         &self.domain
     }
 
-    /// Describes `length` bytes at `offset` for a request of this process. Returns `None` if they are not inside the
-    /// region, or if they are 4 GiB or more.
+    /// Describes `length` bytes at `offset` for a request of this process. Returns `None` if they
+    /// are not inside the region, or if they are 4 GiB or more.
     pub fn segment(&self, offset: usize, length: usize) -> Option<Segment> {
         if offset.checked_add(length)? > self.length {
             return None;
@@ -181,7 +190,8 @@ impl MemoryRegion {
         }))
     }
 
-    /// The start of the region for requests of a peer. Other positions are at higher addresses with the same key.
+    /// The start of the region for requests of a peer. Other positions are at higher addresses with
+    /// the same key.
     pub fn remote(&self) -> RemoteMemory {
         RemoteMemory {
             address: self.address(),
@@ -240,7 +250,8 @@ pub struct RemoteMemory {
 }
 
 impl RemoteMemory {
-    /// The position `offset` bytes later. The device refuses positions outside of the registered memory.
+    /// The position `offset` bytes later. The device refuses positions outside of the registered
+    /// memory.
     #[must_use]
     pub fn at(self, offset: u64) -> Self {
         Self {
@@ -252,14 +263,15 @@ impl RemoteMemory {
 
 /// Gives one peer access to a part of a region for a limited time, with a key of its own.
 ///
-/// Each binding has a new key. It is valid for the queue pair that performs the binding, from then until its
-/// invalidation. So a peer cannot access the memory after the request for which it got the key. The steps are:
+/// Each binding has a new key. It is valid for the queue pair that performs the binding, from then
+/// until its invalidation. So a peer cannot access the memory after the request for which it got
+/// the key. The steps are:
 ///
-/// 1. Post `Operation::Bind` with the result of `bind`, and after it, on the same queue pair, the message with the key.
-///    The device performs them in order.
-/// 2. After the peer's answer, post `Operation::Invalidate` with the key, unless the peer has answered with
-///    `Operation::SendAndInvalidate`. The memory is safe from the peer when this request has completed, or when the
-///    completion of the RECV contains the key.
+/// 1. Post `Operation::Bind` with the result of `bind`, and after it, on the same queue pair, the
+///    message with the key. The device performs them in order.
+/// 2. After the peer's answer, post `Operation::Invalidate` with the key, unless the peer has
+///    answered with `Operation::SendAndInvalidate`. The memory is safe from the peer when this
+///    request has completed, or when the completion of the RECV contains the key.
 ///
 /// After a failure of one of these steps, drop the window.
 pub struct MemoryWindow {
@@ -280,7 +292,8 @@ impl MemoryWindow {
     /// Makes a window that is not bound.
     ///
     /// # Errors
-    /// `Unsupported` when the driver has no windows (see `Limits::windows`), or another error of the driver.
+    /// `Unsupported` when the driver has no windows (see `Limits::windows`), or another error of
+    /// the driver.
     pub fn new(domain: &Arc<ProtectionDomain>) -> Result<Self, Error> {
         const UNSUPPORTED: Error = Error::Unsupported {
             function: "memory windows",
@@ -299,9 +312,10 @@ impl MemoryWindow {
         })
     }
 
-    /// Prepares a binding to `length` bytes at `offset` of a region, which must allow `BIND_WINDOWS`. `access` is
-    /// `REMOTE_READ`, `REMOTE_WRITE` or both. Returns `None` if the bytes are not inside the region, or if there are
-    /// none. The previous binding must have been invalidated.
+    /// Prepares a binding to `length` bytes at `offset` of a region, which must allow
+    /// `BIND_WINDOWS`. `access` is `REMOTE_READ`, `REMOTE_WRITE` or both. Returns `None` if the
+    /// bytes are not inside the region, or if there are none. The previous binding must have been
+    /// invalidated.
     pub fn bind(
         &mut self,
         region: &Arc<MemoryRegion>,
@@ -312,8 +326,8 @@ impl MemoryWindow {
         if length == 0 || offset.checked_add(length)? > region.length {
             return None;
         }
-        // SAFETY: the window is valid, and `&mut self` excludes other uses. Some drivers expect the key of the previous
-        // binding here, and others write it themselves.
+        // SAFETY: the window is valid, and `&mut self` excludes other uses. Some drivers expect the
+        // key of the previous binding here, and others write it themselves.
         unsafe { (*self.raw.as_ptr()).remote_key = self.key };
         self.key = next_key(self.key);
         self.region = Some(region.clone());
@@ -329,7 +343,8 @@ impl MemoryWindow {
     }
 }
 
-/// The key of the next binding. The device chooses the upper 24 bits, and programs change the others.
+/// The key of the next binding. The device chooses the upper 24 bits, and programs change the
+/// others.
 fn next_key(key: u32) -> u32 {
     (key & !0xff) | (key.wrapping_add(1) & 0xff)
 }

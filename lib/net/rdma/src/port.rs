@@ -1,8 +1,9 @@
 //! Ports of devices and their addresses.
 //!
-//! On Ethernet (RoCE), a port has a table of global identifiers (GIDs), one for each IP address of its network
-//! interface and each version of the protocol. The index of the entry that a queue pair uses determines its source
-//! address and the version. The kernel publishes the table with these details only below `/sys/class/infiniband`.
+//! On Ethernet (RoCE), a port has a table of global identifiers (GIDs), one for each IP address of
+//! its network interface and each version of the protocol. The index of the entry that a queue pair
+//! uses determines its source address and the version. The kernel publishes the table with these
+//! details only below `/sys/class/infiniband`.
 
 use std::{
     fmt, fs,
@@ -38,8 +39,9 @@ pub struct Port {
 }
 
 impl Port {
-    /// The GID that suits most connections: on Ethernet, one of RoCE v2, which routers forward. An IPv4 address is
-    /// preferred to an IPv6 address, and both to an address that is only valid on the local link.
+    /// The GID that suits most connections: on Ethernet, one of RoCE v2, which routers forward. An
+    /// IPv4 address is preferred to an IPv6 address, and both to an address that is only valid on
+    /// the local link.
     pub fn preferred_gid(&self) -> Option<&Gid> {
         let usable = self.gids.iter().filter(|gid| match self.link_layer {
             LinkLayer::Ethernet => gid.kind == GidKind::RoceV2,
@@ -85,8 +87,8 @@ pub enum LinkLayer {
     Unknown,
 }
 
-/// The length of the data in a packet. Both sides of a connection must use the same value, the smaller one of their
-/// ports.
+/// The length of the data in a packet. Both sides of a connection must use the same value, the
+/// smaller one of their ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "the names are the lengths")]
 pub enum Mtu {

@@ -16,8 +16,9 @@ use crate::{
     request::{PostError, ReceiveRequest, SendRequest, post_in_batches},
 };
 
-/// The number of retries that means "for ever". A peer that is dead or that stops posting RECVs would then block the
-/// connection without an error. The specification defines this for RNR retries. Soft-RoCE also does it for the others.
+/// The number of retries that means "for ever". A peer that is dead or that stops posting RECVs
+/// would then block the connection without an error. The specification defines this for RNR
+/// retries. Soft-RoCE also does it for the others.
 const RETRIES_INFINITE: u8 = 7;
 
 /// The sizes and permissions of a queue pair.
@@ -25,8 +26,8 @@ const RETRIES_INFINITE: u8 = 7;
 pub struct QueuePairOptions {
     /// The port of the device.
     pub port: u8,
-    /// The maximum number of requests in the send queue. A request counts until the completion of it, or of a later
-    /// one, was polled.
+    /// The maximum number of requests in the send queue. A request counts until the completion of
+    /// it, or of a later one, was polled.
     pub send_requests: u32,
     /// The maximum number of requests in the receive queue.
     pub receive_requests: u32,
@@ -34,17 +35,19 @@ pub struct QueuePairOptions {
     pub segments: u32,
     /// The maximum length of `Data::Inline`.
     pub inline_bytes: u32,
-    /// What the peer may do with keys: `REMOTE_READ`, `REMOTE_WRITE`, both, or `LOCAL_READ` for neither.
+    /// What the peer may do with keys: `REMOTE_READ`, `REMOTE_WRITE`, both, or `LOCAL_READ` for
+    /// neither.
     pub remote_access: Access,
 }
 
-/// The address of a queue pair. The two sides of a connection send this to each other, for example over TCP.
+/// The address of a queue pair. The two sides of a connection send this to each other, for example
+/// over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// `QueuePair::number`.
     pub queue_pair: u32,
-    /// The number of the first packet that this side sends, with 24 bits. A random value prevents that late packets of
-    /// an earlier connection are accepted.
+    /// The number of the first packet that this side sends, with 24 bits. A random value prevents
+    /// that late packets of an earlier connection are accepted.
     pub packet_sequence: u32,
     /// `Port::lid`.
     pub lid: u16,
@@ -63,22 +66,23 @@ pub struct Connection {
     pub gid_index: u8,
     /// The length of the data in a packet: the smaller `active_mtu` of both ports.
     pub path_mtu: Mtu,
-    /// How long to wait for an acknowledgement before a packet is sent again: 4.096 us * 2^`timeout`, from 1 to 31.
-    /// Some devices wait up to four times as long.
+    /// How long to wait for an acknowledgement before a packet is sent again: 4.096 us *
+    /// 2^`timeout`, from 1 to 31. Some devices wait up to four times as long.
     pub timeout: u8,
-    /// How often a packet is sent again before the queue pair fails, up to 6. The value 7 is refused, because Soft-RoCE
-    /// then never fails.
+    /// How often a packet is sent again before the queue pair fails, up to 6. The value 7 is
+    /// refused, because Soft-RoCE then never fails.
     pub retries: u8,
-    /// How often a message is sent again if the peer has no RECV for it, up to 6. The value 7 of the specification,
-    /// which means for ever, is refused.
+    /// How often a message is sent again if the peer has no RECV for it, up to 6. The value 7 of
+    /// the specification, which means for ever, is refused.
     pub rnr_retries: u8,
-    /// How long the peer has to wait after it found no RECV, as a code of the specification: for example 12 for 0.64 ms
-    /// and 18 for 5 ms.
+    /// How long the peer has to wait after it found no RECV, as a code of the specification: for
+    /// example 12 for 0.64 ms and 18 for 5 ms.
     pub min_rnr_timer: u8,
-    /// The number of READs that this side has under way at the same time. It must not exceed `incoming_reads` of the
-    /// peer or `Limits::outgoing_reads`. Further READs wait in the queue.
+    /// The number of READs that this side has under way at the same time. It must not exceed
+    /// `incoming_reads` of the peer or `Limits::outgoing_reads`. Further READs wait in the queue.
     pub outgoing_reads: u8,
-    /// The number of READs of the peer that this side answers at the same time, up to `Limits::incoming_reads`.
+    /// The number of READs of the peer that this side answers at the same time, up to
+    /// `Limits::incoming_reads`.
     pub incoming_reads: u8,
     /// The class of the packets, which switches use for priorities: on Ethernet, DSCP times 4.
     pub traffic_class: u8,
@@ -87,8 +91,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection to `peer` with values that suit most networks: packets are sent again after 67 ms and up to 6
-    /// times, and each side answers one READ at a time.
+    /// A connection to `peer` with values that suit most networks: packets are sent again after
+    /// 67 ms and up to 6 times, and each side answers one READ at a time.
     pub fn new(peer: Endpoint, packet_sequence: u32, gid_index: u8, path_mtu: Mtu) -> Self {
         Self {
             peer,
@@ -124,8 +128,8 @@ impl Connection {
 
 /// A reliable connected queue pair: one end of a connection to exactly one other queue pair.
 ///
-/// A new queue pair accepts RECVs. `connect` then connects it. When it fails, or after `fail`, all its requests
-/// complete with an error. It cannot be connected again.
+/// A new queue pair accepts RECVs. `connect` then connects it. When it fails, or after `fail`, all
+/// its requests complete with an error. It cannot be connected again.
 pub struct QueuePair {
     domain: Arc<ProtectionDomain>,
     send_queue: Arc<CompletionQueue>,
@@ -134,7 +138,8 @@ pub struct QueuePair {
     options: QueuePairOptions,
 }
 
-// SAFETY: as for Context, the functions of libibverbs may be called by several threads at the same time.
+// SAFETY: as for Context, the functions of libibverbs may be called by several threads at the same
+// time.
 unsafe impl Send for QueuePair {}
 // SAFETY: as for Send.
 unsafe impl Sync for QueuePair {}
@@ -143,8 +148,8 @@ impl QueuePair {
     /// Makes a queue pair. Its requests complete in these two queues, which may be the same one.
     ///
     /// # Errors
-    /// `InvalidOption` when the completion queues have too few entries, or an error of the driver, for example because
-    /// an option exceeds the limits of the device.
+    /// `InvalidOption` when the completion queues have too few entries, or an error of the driver,
+    /// for example because an option exceeds the limits of the device.
     pub fn new(
         domain: &Arc<ProtectionDomain>,
         send_queue: &Arc<CompletionQueue>,
@@ -208,15 +213,15 @@ impl QueuePair {
         )
     }
 
-    /// Connects to the peer, which does the same. Afterwards this side can receive and send. Messages that it sends
-    /// before the peer has connected are lost and sent again after `timeout`, so the peer should confirm first that it
-    /// has connected.
+    /// Connects to the peer, which does the same. Afterwards this side can receive and send.
+    /// Messages that it sends before the peer has connected are lost and sent again after
+    /// `timeout`, so the peer should confirm first that it has connected.
     ///
     /// RECVs should be posted before the peer is told that this side has connected.
     ///
     /// # Errors
-    /// `InvalidOption` for a connection that could wait for ever, or an error of the driver, for example because the
-    /// peer's address cannot be reached.
+    /// `InvalidOption` for a connection that could wait for ever, or an error of the driver, for
+    /// example because the peer's address cannot be reached.
     pub fn connect(&self, connection: &Connection) -> Result<(), Error> {
         connection.check()?;
         let peer = &connection.peer;
@@ -270,8 +275,9 @@ impl QueuePair {
         )
     }
 
-    /// Ends the connection: all requests that are not finished complete with `RequestError::Flushed`, also those that
-    /// were not `signaled`. The peer notices this only when it sends something.
+    /// Ends the connection: all requests that are not finished complete with
+    /// `RequestError::Flushed`, also those that were not `signaled`. The peer notices this only
+    /// when it sends something.
     ///
     /// # Errors
     /// An error of the driver.
@@ -291,25 +297,28 @@ impl QueuePair {
     /// Posts requests to the send queue. The device works on them in order.
     ///
     /// # Safety
-    /// Until the completion of a request (or of a later request of this queue) was polled, or this queue pair was
-    /// dropped:
+    /// Until the completion of a request (or of a later request of this queue) was polled, or this
+    /// queue pair was dropped:
     ///
     /// - The regions of its segments exist.
     /// - The memory of a READ is not accessed.
     /// - The memory of a SEND or WRITE is not changed.
     ///
-    /// This also applies to the first `posted` requests after an error. It does not apply to `Data::Inline`.
+    /// This also applies to the first `posted` requests after an error. It does not apply to
+    /// `Data::Inline`.
     ///
-    /// From the posting of a `Bind` until its key is invalidated, the peer can access that memory. So it is not
-    /// accessed, or only read if the binding does not allow writes.
+    /// From the posting of a `Bind` until its key is invalidated, the peer can access that memory.
+    /// So it is not accessed, or only read if the binding does not allow writes.
     ///
     /// # Errors
-    /// The driver refuses a request if the queue is full, or if it exceeds a limit of the queue pair.
+    /// The driver refuses a request if the queue is full, or if it exceeds a limit of the queue
+    /// pair.
     pub unsafe fn post_send(&self, requests: &[SendRequest<'_>]) -> Result<(), PostError> {
         // SAFETY: the table of functions is valid as long as the context.
         let post = unsafe { (*self.domain.context().driver()).post_send };
         post_in_batches(requests, SendRequest::prepare, |first, refused| {
-            // SAFETY: the queue pair and the list are valid, and the caller guarantees the same for the memory.
+            // SAFETY: the queue pair and the list are valid, and the caller guarantees the same for
+            // the memory.
             post.map_or(libc::EOPNOTSUPP, |post| unsafe {
                 post(self.raw.as_ptr(), first, refused)
             })
@@ -319,8 +328,9 @@ impl QueuePair {
     /// Posts requests to the receive queue. Each receives one message, in order.
     ///
     /// # Safety
-    /// Until the completion of a request was polled, or this queue pair was dropped, the regions of its segments exist
-    /// and their memory is not accessed. This also applies to the first `posted` requests after an error.
+    /// Until the completion of a request was polled, or this queue pair was dropped, the regions of
+    /// its segments exist and their memory is not accessed. This also applies to the first `posted`
+    /// requests after an error.
     ///
     /// # Errors
     /// As for `post_send`.
@@ -358,8 +368,8 @@ impl Drop for QueuePair {
     }
 }
 
-/// Checks the result of destroying a queue pair, which owners of memory rely on: afterwards, the device must not access
-/// the memory of its requests.
+/// Checks the result of destroying a queue pair, which owners of memory rely on: afterwards, the
+/// device must not access the memory of its requests.
 fn expect_released(result: c_int) {
     match error::result_of(result) {
         Ok(()) => {}

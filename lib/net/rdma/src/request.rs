@@ -7,8 +7,8 @@ use crate::{
     memory::{Binding, RemoteMemory, Segment},
 };
 
-/// The maximum number of requests that one call passes to the driver. Longer slices need several calls. The requests of
-/// a call are prepared on the stack.
+/// The maximum number of requests that one call passes to the driver. Longer slices need several
+/// calls. The requests of a call are prepared on the stack.
 const BATCH: usize = 16;
 
 /// A request for the send queue of a queue pair.
@@ -18,15 +18,15 @@ pub struct SendRequest<'a> {
     pub id: u64,
     /// What to do.
     pub operation: Operation<'a>,
-    /// The memory of this process: the source of SEND and WRITE, and the destination of READ. Empty for other
-    /// operations.
+    /// The memory of this process: the source of SEND and WRITE, and the destination of READ. Empty
+    /// for other operations.
     pub data: Data<'a>,
-    /// Whether the request has a completion if it succeeds. Requests of a queue complete in order, so a completion also
-    /// stands for all earlier requests. The last request must be signaled at least once for each full queue, because
-    /// the driver frees entries only with completions.
+    /// Whether the request has a completion if it succeeds. Requests of a queue complete in order,
+    /// so a completion also stands for all earlier requests. The last request must be signaled at
+    /// least once for each full queue, because the driver frees entries only with completions.
     pub signaled: bool,
-    /// Whether the request waits until all earlier READs of the queue have completed. Without this, a SEND can overtake
-    /// a READ that was posted before it.
+    /// Whether the request waits until all earlier READs of the queue have completed. Without this,
+    /// a SEND can overtake a READ that was posted before it.
     pub fenced: bool,
 }
 
@@ -56,9 +56,9 @@ pub enum Operation<'a> {
 pub enum Data<'a> {
     /// Parts of regions, one after the other.
     Segments(&'a [Segment]),
-    /// Bytes that are copied into the request when it is posted. They need no registration and can be reused at once.
-    /// This is the fastest way for short messages, up to `QueuePairOptions::inline_bytes`. It works only for SEND and
-    /// WRITE.
+    /// Bytes that are copied into the request when it is posted. They need no registration and can
+    /// be reused at once. This is the fastest way for short messages, up to
+    /// `QueuePairOptions::inline_bytes`. It works only for SEND and WRITE.
     Inline(&'a [u8]),
 }
 
@@ -80,7 +80,8 @@ pub struct ReceiveRequest<'a> {
 #[derive(Debug, thiserror::Error)]
 #[error("only {posted} requests could be posted: {source}")]
 pub struct PostError {
-    /// The number of requests, from the first one, that were posted. Their memory is in use until they complete.
+    /// The number of requests, from the first one, that were posted. Their memory is in use until
+    /// they complete.
     pub posted: usize,
     /// Why the next one was refused. `ENOMEM` usually means that the queue is full.
     pub source: io::Error,
@@ -103,8 +104,8 @@ impl Linked for ffi::ReceiveRequest {
     }
 }
 
-/// Converts requests with `prepare`, and passes them in batches to `post`, which gets the first of a linked list and a
-/// pointer for the first request that was refused.
+/// Converts requests with `prepare`, and passes them in batches to `post`, which gets the first of
+/// a linked list and a pointer for the first request that was refused.
 ///
 /// `prepare` also gets a segment that is valid until `post` returns, for data that has none.
 pub(crate) fn post_in_batches<R, L: Linked>(
@@ -127,7 +128,8 @@ pub(crate) fn post_in_batches<R, L: Linked>(
                 -1 => io::Error::last_os_error(),
                 error => io::Error::from_raw_os_error(error.saturating_abs()),
             };
-            // If the driver names no request, it may have accepted all of them and failed afterwards.
+            // If the driver names no request, it may have accepted all of them and failed
+            // afterwards.
             let accepted = if refused.is_null() {
                 requests.len()
             } else {
@@ -147,7 +149,8 @@ fn link<L: Linked>(requests: &mut [L]) -> *mut L {
     let count = requests.len();
     let first = requests.as_mut_ptr();
     for index in 1..count {
-        // SAFETY: both indexes are inside the slice, which is not used through other references here.
+        // SAFETY: both indexes are inside the slice, which is not used through other references
+        // here.
         unsafe { (*first.add(index - 1)).set_next(first.add(index)) };
     }
     first
@@ -233,7 +236,8 @@ impl ReceiveRequest<'_> {
     }
 }
 
-/// The pointer and the length of segments. The driver refuses more segments than the queue pair supports.
+/// The pointer and the length of segments. The driver refuses more segments than the queue pair
+/// supports.
 fn describe(segments: &[Segment]) -> (*const ffi::Segment, c_int) {
     let count = c_int::try_from(segments.len()).unwrap_or(c_int::MAX);
     // `Segment` has the layout of the library's structure.

@@ -1,9 +1,11 @@
-//! Connections that send frames over a stream of bytes (`transport`): the calls of a client, the requests of a server,
-//! and their limits. Frames emulate the one-sided model of bulk data: a request carries the bytes of its sources, and a
-//! push is a frame of its own, whose payload is read from the socket straight into the caller's buffer. If the transport
-//! gives the server access to the buffers of the client, their bytes are not in frames.
+//! Connections that send frames over a stream of bytes (`transport`): the calls of a client, the
+//! requests of a server, and their limits. Frames emulate the one-sided model of bulk data: a
+//! request carries the bytes of its sources, and a push is a frame of its own, whose payload is
+//! read from the socket straight into the caller's buffer. If the transport gives the server access
+//! to the buffers of the client, their bytes are not in frames.
 //!
-//! A connection begins on TCP. If both sides can, it changes to shared memory or RDMA while they greet each other.
+//! A connection begins on TCP. If both sides can, it changes to shared memory or RDMA while they
+//! greet each other.
 //!
 //! | file | what |
 //! | --- | --- |

@@ -1,11 +1,13 @@
-//! The transport inside one process, for tests and simulation. Bodies have the same bytes as on tcp, but there are no
-//! sockets.
+//! The transport inside one process, for tests and simulation. Bodies have the same bytes as on
+//! tcp, but there are no sockets.
 //!
-//! A pull returns the caller's buffer itself. A push copies into the destination. Destinations lie in a slot that the
-//! caller empties when it stops waiting, so a late push finds nothing to write to. Every request and every reply passes
-//! `MemConnection::travel`, which decides whether it is delayed, lost or doubled (`faults`).
+//! A pull returns the caller's buffer itself. A push copies into the destination. Destinations lie
+//! in a slot that the caller empties when it stops waiting, so a late push finds nothing to write
+//! to. Every request and every reply passes `MemConnection::travel`, which decides whether it is
+//! delayed, lost or doubled (`faults`).
 //!
-//! There is no TLS. A protected server is told the key of the caller, and looks it up for each request.
+//! There is no TLS. A protected server is told the key of the caller, and looks it up for each
+//! request.
 
 mod faults;
 
@@ -71,11 +73,12 @@ const REQUESTS_MAX: u32 = 1 << 28;
 struct Listener {
     /// The server's clock. A deadline is sent as the time that is left.
     env: Env,
-    /// `None` once the server has ended. Callers may keep connections to it, and these must not keep the server's state
-    /// alive.
+    /// `None` once the server has ended. Callers may keep connections to it, and these must not
+    /// keep the server's state alive.
     accept: Mutex<Option<Accept>>,
     protection: Option<Protection>,
-    /// Each request that is under way has one of `REQUESTS_MAX` permits, so that a server that stops can wait for all.
+    /// Each request that is under way has one of `REQUESTS_MAX` permits, so that a server that
+    /// stops can wait for all.
     under_way: Arc<Semaphore>,
     /// Triggered when the server takes no new calls.
     stopping: Shutdown,
@@ -111,7 +114,8 @@ impl MemNetwork {
         Self::default()
     }
 
-    /// From now on, a host needs this time before it handles a request, for one request after the other.
+    /// From now on, a host needs this time before it handles a request, for one request after the
+    /// other.
     pub fn set_service_time(&self, host: &str, time: Duration) {
         self.shared
             .queues
@@ -119,8 +123,8 @@ impl MemNetwork {
             .insert(host.to_owned(), (time, None));
     }
 
-    /// The bytes in the requests and replies that a host has sent since the previous call, without headers and the payloads of updates.
-    /// The first call returns 0.
+    /// The bytes in the requests and replies that a host has sent since the previous call, without
+    /// headers and the payloads of updates. The first call returns 0.
     pub fn take_sent(&self, host: &str) -> u64 {
         let mut sent = self.shared.sent.lock();
         sent.insert(host.to_owned(), 0).unwrap_or(0)
@@ -132,7 +136,8 @@ impl MemNetwork {
         }
     }
 
-    /// The same network, for calls from this host. A host that listens has the name under which it does so.
+    /// The same network, for calls from this host. A host that listens has the name under which it
+    /// does so.
     #[must_use]
     pub fn at(&self, host: &str) -> Self {
         Self {
@@ -151,7 +156,8 @@ impl MemNetwork {
         self.cut_as(from, to, Cut::Silent);
     }
 
-    /// Like `cut`, but calls fail at once, as they do when the system knows that the route is unreachable.
+    /// Like `cut`, but calls fail at once, as they do when the system knows that the route is
+    /// unreachable.
     pub fn refuse(&self, from: &str, to: &str) {
         self.cut_as(from, to, Cut::Refused);
     }
@@ -166,8 +172,9 @@ impl MemNetwork {
         self.shared.faults.lock().cut.clear();
     }
 
-    /// Removes a host, as a loss of power does: nothing gets from or to it any more, and it does not listen. With
-    /// `Gone::Reset` its callers learn it at once, as they do from the kernel of a host whose process died.
+    /// Removes a host, as a loss of power does: nothing gets from or to it any more, and it does
+    /// not listen. With `Gone::Reset` its callers learn it at once, as they do from the kernel of a
+    /// host whose process died.
     pub fn remove(&self, host: &str, how: Gone) {
         self.shared.faults.lock().gone.insert(host.to_owned());
         let listener = self.shared.names.lock().remove(host);
@@ -180,8 +187,8 @@ impl MemNetwork {
         }
     }
 
-    /// Removes all hosts. The network and each server that listens on it hold each other, so without this call neither
-    /// is freed.
+    /// Removes all hosts. The network and each server that listens on it hold each other, so
+    /// without this call neither is freed.
     pub fn remove_all(&self) {
         let names: Vec<String> = self.shared.names.lock().keys().cloned().collect();
         for name in names {
@@ -361,7 +368,8 @@ impl Connection for MemConnection {
                     reply = &mut replied => break reply,
                 }
             };
-            // A request that was refused is not delivered again: callers rely on a refusal being final.
+            // A request that was refused is not delivered again: callers rely on a refusal being
+            // final.
             if let (Some(after), Ok(Ok(_))) = (again, &reply) {
                 self.deliver_again(&message, after);
             }
@@ -650,7 +658,8 @@ fn gave_up() -> Status {
 struct MemReply {
     sender: oneshot::Sender<Result<Vec<u8>, Status>>,
     config: Arc<NetConfig>,
-    /// Given back when the reply is sent. A server that stops waits for all permits, and so loses no reply.
+    /// Given back when the reply is sent. A server that stops waits for all permits, and so loses
+    /// no reply.
     _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 

@@ -1,4 +1,5 @@
-//! The methods that every server has for measurements of the network, and to tell its release (`crate::probe`).
+//! The methods that every server has for measurements of the network, and to tell its release
+//! (`crate::probe`).
 
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
 //! The server side of a request: from its arrival to its reply.
 //!
-//! A handler runs to its end, as a task of its own. It is not dropped between two awaits, neither at its deadline nor
-//! when the caller or the connection is gone. A request that arrives after its deadline is not run. A reply that is
-//! late is dropped, because no caller waits for it; a transport may tell the client that its buffers are free.
-//! When a handler panics, the caller gets Internal. The server keeps running, unless the handler
-//! held a lock (`common::panics`).
+//! A handler runs to its end, as a task of its own. It is not dropped between two awaits, neither
+//! at its deadline nor when the caller or the connection is gone. A request that arrives after its
+//! deadline is not run. A reply that is late is dropped, because no caller waits for it; a
+//! transport may tell the client that its buffers are free. When a handler panics, the caller gets
+//! Internal. The server keeps running, unless the handler held a lock (`common::panics`).
 
 use std::{fmt, panic::AssertUnwindSafe, pin::pin, sync::Arc};
 
@@ -50,7 +50,8 @@ pub trait Handler: Send + Sync + 'static {
         None
     }
 
-    /// The roles that may call a method if the server is protected; `None` for a method that is not served here.
+    /// The roles that may call a method if the server is protected; `None` for a method that is not
+    /// served here.
     fn callers(&self, _service: Service, _method: u16) -> Option<Roles> {
         Some(Roles::NONE)
     }
@@ -96,7 +97,8 @@ impl Incoming {
         self.identified.as_ref()?.limited.as_ref()
     }
 
-    /// Checks that the client has a right to the chunks of a file. Only a client with a grant has to show a capability.
+    /// Checks that the client has a right to the chunks of a file. Only a client with a grant has
+    /// to show a capability.
     ///
     /// # Errors
     /// `NoCapability`
@@ -142,21 +144,23 @@ impl Incoming {
         Ok(data)
     }
 
-    /// Waits for permission to send this many bytes to the caller. A handler that gets the permission before it reads
-    /// the bytes holds no memory for a caller that does not read its replies.
+    /// Waits for permission to send this many bytes to the caller. A handler that gets the
+    /// permission before it reads the bytes holds no memory for a caller that does not read its
+    /// replies.
     ///
     /// # Errors
-    /// DeadlineExceeded when the caller reads its replies too slowly; Unreachable when the connection broke.
+    /// DeadlineExceeded when the caller reads its replies too slowly; Unreachable when the
+    /// connection broke.
     pub async fn permit_push(&self, bytes: usize) -> Result<PushPermit, Status> {
         self.bulk.permit_push(bytes).await
     }
 
-    /// Writes bytes into the caller's destination, from `offset` on. Pushes may run concurrently. The caller gets the
-    /// reply after all of them.
+    /// Writes bytes into the caller's destination, from `offset` on. Pushes may run concurrently.
+    /// The caller gets the reply after all of them.
     ///
     /// # Errors
-    /// InvalidArgument when the bytes do not fit into the destination; Unreachable when the connection broke; Cancelled
-    /// when the caller no longer waits and the transport knows it.
+    /// InvalidArgument when the bytes do not fit into the destination; Unreachable when the
+    /// connection broke; Cancelled when the caller no longer waits and the transport knows it.
     pub async fn push(
         &self,
         destination: BulkIndex,
@@ -172,7 +176,8 @@ impl Incoming {
         self.push_all(push_permit, vec![push]).await
     }
 
-    /// Like `push`, for several pushes at once, with a permission from `permit_push` for all of them.
+    /// Like `push`, for several pushes at once, with a permission from `permit_push` for all of
+    /// them.
     ///
     /// # Errors
     /// See `push`. Any of them may have arrived.
@@ -192,11 +197,12 @@ impl Incoming {
         self.bulk.push(pushes, push_permit).await
     }
 
-    /// A part of a destination into which a device of this host can write directly, without a copy. `None` when the
-    /// transport cannot do that, or when address or length are no multiples of `BUF_ALIGN`: then use `push`.
+    /// A part of a destination into which a device of this host can write directly, without a copy.
+    /// `None` when the transport cannot do that, or when address or length are no multiples of
+    /// `BUF_ALIGN`: then use `push`.
     ///
-    /// The caller gets the reply only after the returned buffer was dropped. It can change the bytes at any time, so a
-    /// server cannot check them.
+    /// The caller gets the reply only after the returned buffer was dropped. It can change the
+    /// bytes at any time, so a server cannot check them.
     ///
     /// # Errors
     /// InvalidArgument when the range is not inside the destination.
@@ -239,13 +245,13 @@ impl Incoming {
         self.in_parts
     }
 
-    /// Sends the results of some parts of the request while other parts still run. Only for a request that
-    /// `is_in_parts`. The caller adds these results to those of the reply. The destinations belong to the caller again:
-    /// nothing can be pushed into them any more.
+    /// Sends the results of some parts of the request while other parts still run. Only for a
+    /// request that `is_in_parts`. The caller adds these results to those of the reply. The
+    /// destinations belong to the caller again: nothing can be pushed into them any more.
     ///
     /// # Errors
-    /// InvalidArgument when there is no such destination; Unreachable when the connection broke; Cancelled when the
-    /// caller no longer waits and the transport knows it.
+    /// InvalidArgument when there is no such destination; Unreachable when the connection broke;
+    /// Cancelled when the caller no longer waits and the transport knows it.
     pub async fn tell<M: Rpc>(
         &self,
         results: &M::Response,
@@ -290,12 +296,14 @@ fn invalid(message: String) -> Status {
 pub(crate) fn dispatch(env: &Env, handler: Arc<dyn Handler>) -> Accept {
     let env = env.clone();
     Arc::new(move |arrived| {
-        // Nothing waits for the task itself. A server that stops waits for the permits in `admission`.
+        // Nothing waits for the task itself. A server that stops waits for the permits in
+        // `admission`.
         drop(env.spawn_here("request", run(env.clone(), handler.clone(), arrived)));
     })
 }
 
-/// Answers a request. Its trace id is that of the caller, for everything that the handler asks of others.
+/// Answers a request. Its trace id is that of the caller, for everything that the handler asks of
+/// others.
 async fn run(env: Env, handler: Arc<dyn Handler>, arrived: Arrived) {
     let known = Service::from_number(arrived.service);
     let name = known
@@ -372,7 +380,8 @@ async fn answer(
     }
 }
 
-/// Checks whether the role of a client allows it to call a method. Nothing of the request has been decoded yet.
+/// Checks whether the role of a client allows it to call a method. Nothing of the request has been
+/// decoded yet.
 fn check_caller(
     client: Option<&Identified>,
     allowed: Option<Roles>,

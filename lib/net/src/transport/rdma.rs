@@ -1,10 +1,11 @@
-//! RDMA: the network cards of two hosts transfer payload between the buffers of a client and of a server. No processor
-//! copies it.
+//! RDMA: the network cards of two hosts transfer payload between the buffers of a client and of a
+//! server. No processor copies it.
 //!
-//! Each connection has a reliable queue pair (`connection/framed/greeting.rs` describes how it gets one). The frames are those of
-//! tcp, as a stream of bytes in messages (SEND and RECV). Payload is not in frames: the bulk table of a request has the
-//! address of each buffer and a key for it. The server READs the sources before it runs the request, and WRITEs to the
-//! destinations. Only the server issues READs and WRITEs.
+//! Each connection has a reliable queue pair (`connection/framed/greeting.rs` describes how it gets
+//! one). The frames are those of tcp, as a stream of bytes in messages (SEND and RECV). Payload is
+//! not in frames: the bulk table of a request has the address of each buffer and a key for it. The
+//! server READs the sources before it runs the request, and WRITEs to the destinations. Only the
+//! server issues READs and WRITEs.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -15,15 +16,17 @@
 //! | `seal` | keyed hashes for messages, in a protected cluster |
 //! | `socket` | the stream of bytes, and transfers between the buffers of both sides |
 //!
-//! **A late WRITE must not change memory that is used for something else.** So buffers that the server may access are
-//! used again only after its reply, or after the queue pair of the client was destroyed. `connection/framed/calls.rs` and `queues`
-//! ensure this.
+//! **A late WRITE must not change memory that is used for something else.** So buffers that the
+//! server may access are used again only after its reply, or after the queue pair of the client was
+//! destroyed. `connection/framed/calls.rs` and `queues` ensure this.
 //!
-//! Memory is registered with a card in whole slabs of `BufPool`, and a slab stays registered until it is freed. So a
-//! server can access all buffers of its clients, as with shared memory. A client cannot access the memory of a server.
+//! Memory is registered with a card in whole slabs of `BufPool`, and a slab stays registered until
+//! it is freed. So a server can access all buffers of its clients, as with shared memory. A client
+//! cannot access the memory of a server.
 //!
-//! The TCP connection over which both sides have exchanged their addresses stays open without traffic. Its end tells
-//! each side that the other one is gone, which a queue pair notices only when it sends something.
+//! The TCP connection over which both sides have exchanged their addresses stays open without
+//! traffic. Its end tells each side that the other one is gone, which a queue pair notices only
+//! when it sends something.
 
 mod attempts;
 mod cards;

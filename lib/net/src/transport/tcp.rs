@@ -1,7 +1,8 @@
 //! A stream on TCP. It gives a server no access to buffers, so all bytes travel in frames.
 //!
-//! The kernel sizes its socket buffers itself: setting a size would limit them to `net.core.{r,w}mem_max`, which is
-//! less. TCP keepalive and the TCP user timeout detect a peer whose machine is gone.
+//! The kernel sizes its socket buffers itself: setting a size would limit them to
+//! `net.core.{r,w}mem_max`, which is less. TCP keepalive and the TCP user timeout detect a peer
+//! whose machine is gone.
 
 use std::{
     io::{self, IoSlice},
@@ -96,8 +97,8 @@ pub(crate) fn prepare(stream: &TcpStream, stall: Duration) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, KEEPALIVE_COUNT)?;
-    // A server at one of its limits stops reading for a while, which the kernel takes for silence. So the timeout must
-    // not be shorter than `stall`, the pause that a peer may make.
+    // A server at one of its limits stops reading for a while, which the kernel takes for silence.
+    // So the timeout must not be shorter than `stall`, the pause that a peer may make.
     let stall = u32::try_from(stall.as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, stall)?;
     Ok(())

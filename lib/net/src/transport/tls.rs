@@ -1,7 +1,8 @@
 //! A connection that begins with TLS, on a TCP stream (`protection`).
 //!
-//! After both sides have greeted each other, they may continue in plain text on the same stream. Until then, only whole
-//! records of TLS are read from the stream, so that no plain byte is taken for a part of one.
+//! After both sides have greeted each other, they may continue in plain text on the same stream.
+//! Until then, only whole records of TLS are read from the stream, so that no plain byte is taken
+//! for a part of one.
 
 use std::{
     io::{self, BufRead as _, IoSlice, Read as _, Write as _},
@@ -20,7 +21,8 @@ use super::{ReadHalf, WriteHalf, tcp};
 const HEADER_BYTES: usize = 5;
 /// The most bytes of a record after its header.
 const RECORD_BYTES_MAX: usize = (16 << 10) + 256;
-/// The most bytes that a peer sends in a handshake. It needs about 500, and the library would keep 64 KiB.
+/// The most bytes that a peer sends in a handshake. It needs about 500, and the library would keep
+/// 64 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 /// The most bytes that are read at once when everything is encrypted.
 const AHEAD: usize = 64 << 10;
@@ -52,15 +54,16 @@ pub(crate) struct TlsSocket {
 struct State {
     /// `None` when both sides continue in plain text.
     session: Option<Connection>,
-    /// The bytes that were encrypted by a call that could not send all of them. The next call reports them as sent.
+    /// The bytes that were encrypted by a call that could not send all of them. The next call
+    /// reports them as sent.
     unreported: usize,
     /// Whether the stream stays encrypted, so that more than one record can be read at once.
     reads_ahead: bool,
 }
 
 impl TlsSocket {
-    /// Does the handshake. The client does not know yet whether the server accepts its key: the server says so in its
-    /// next message.
+    /// Does the handshake. The client does not know yet whether the server accepts its key: the
+    /// server says so in its next message.
     pub(crate) async fn open(stream: TcpStream, session: Connection) -> io::Result<Arc<Self>> {
         let socket = Arc::new(Self {
             stream,
@@ -89,7 +92,8 @@ impl TlsSocket {
         }
     }
 
-    /// Continues the session on the result of `WriteHalf::move_here`. Only possible before anything was read ahead.
+    /// Continues the session on the result of `WriteHalf::move_here`. Only possible before anything
+    /// was read ahead.
     pub(crate) fn continue_on(&self, stream: TcpStream) -> Arc<Self> {
         let state = Mutex::new(std::mem::take(&mut *self.state.lock()));
         Arc::new(Self { stream, state })
@@ -140,7 +144,8 @@ impl TlsSocket {
     }
 }
 
-/// Sends what is encrypted, as far as possible without waiting. Returns whether that was everything.
+/// Sends what is encrypted, as far as possible without waiting. Returns whether that was
+/// everything.
 fn send(session: &mut Connection, stream: &TcpStream) -> io::Result<bool> {
     while session.wants_write() {
         match session.write_tls(&mut WithoutWaiting(stream)) {
@@ -188,7 +193,8 @@ impl TlsReading {
         }
     }
 
-    /// Receives bytes of the stream and decrypts what is complete. Returns 0 at the end of the stream.
+    /// Receives bytes of the stream and decrypts what is complete. Returns 0 at the end of the
+    /// stream.
     async fn receive(&mut self) -> io::Result<usize> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -254,7 +260,8 @@ impl TlsReading {
         self.socket.state.lock().session.is_none()
     }
 
-    /// Waits for decrypted bytes, and lets `take` have them. Returns `end` at the end of the stream.
+    /// Waits for decrypted bytes, and lets `take` have them. Returns `end` at the end of the
+    /// stream.
     async fn decrypted<T>(
         &mut self,
         end: T,
@@ -338,8 +345,9 @@ struct TlsWriting(Arc<TlsSocket>);
 
 #[async_trait]
 impl WriteHalf for TlsWriting {
-    /// Encrypted bytes cannot be taken back. If the kernel does not take all of them at once, this fails with
-    /// `WouldBlock`, and the next call, which gets the same bytes again, reports them as sent.
+    /// Encrypted bytes cannot be taken back. If the kernel does not take all of them at once, this
+    /// fails with `WouldBlock`, and the next call, which gets the same bytes again, reports them as
+    /// sent.
     fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let socket = &*self.0;
         let mut state = socket.state.lock();

@@ -21,8 +21,8 @@ fn range(destination: u16, offset: u32, length: u32, byte: u8) -> PushRange {
     }
 }
 
-/// Many pushes at once, of 0 bytes up to megabytes, into whole buffers and into parts of one buffer. Each byte lands
-/// where it was pushed, and no other byte changes.
+/// Many pushes at once, of 0 bytes up to megabytes, into whole buffers and into parts of one
+/// buffer. Each byte lands where it was pushed, and no other byte changes.
 pub(crate) async fn pushes_land_at_their_offsets(subject: Subject) {
     let fixture = Fixture::new(subject);
     let (server, client) = (fixture.endpoint(), fixture.endpoint());
@@ -141,7 +141,8 @@ pub(crate) async fn a_reply_follows_the_pushes_before_it(subject: Subject) {
     join_all(calls).await;
 }
 
-/// Each result comes with its buffer, which is filled. A caller that takes only a reply gets no results before it.
+/// Each result comes with its buffer, which is filled. A caller that takes only a reply gets no
+/// results before it.
 pub(crate) async fn results_come_while_other_parts_go_on(subject: Subject) {
     let fixture = Fixture::new(subject);
     let (server, client) = (fixture.endpoint(), fixture.endpoint());
@@ -191,8 +192,9 @@ pub(crate) async fn results_come_while_other_parts_go_on(subject: Subject) {
     assert_eq!(code(&refused), Some(StatusCode::InvalidArgument));
 }
 
-/// The server pushes after the caller has stopped waiting. No buffer that was reused changes, and none of another call.
-/// If the server writes to buffers directly, this one is not reused before the server has replied.
+/// The server pushes after the caller has stopped waiting. No buffer that was reused changes, and
+/// none of another call. If the server writes to buffers directly, this one is not reused before
+/// the server has replied.
 pub(crate) async fn a_late_push_of_a_cancelled_call_changes_no_buffer(subject: Subject) {
     let mut fixture = Fixture::new(subject);
     // Everything on one connection, so that the order of its frames shows what has been read.

@@ -41,7 +41,8 @@ pub(crate) async fn a_thousand_calls_are_under_way_at_once(subject: Subject) {
     }
 }
 
-/// Identity, ids and the deadline arrive as they were sent. So do extensions, unless they need a later release (protocol OP30).
+/// Identity, ids and the deadline arrive as they were sent. So do extensions, unless they need a
+/// later release (protocol OP30).
 pub(crate) async fn a_request_carries_caller_and_deadline(subject: Subject) {
     let fixture = Fixture::new(subject);
     let (server, client) = (fixture.endpoint(), fixture.endpoint());
@@ -134,7 +135,8 @@ pub(crate) async fn an_unknown_method_is_unsupported(subject: Subject) {
     );
 }
 
-/// The client refuses requests beyond the limits, and the server such replies. The connection stays open.
+/// The client refuses requests beyond the limits, and the server such replies. The connection stays
+/// open.
 pub(crate) async fn what_is_too_large_is_refused_and_nothing_else(subject: Subject) {
     let mut fixture = Fixture::new(subject);
     fixture.config.body_bytes_max = 1 << 20;

@@ -5,7 +5,8 @@ use types::{
     version::{HeartbeatNumber, RoutingVersion},
 };
 
-/// The holder runs if so many replies have each shown a newer heartbeat of it. Fewer could be late ones of a dead process.
+/// The holder runs if so many replies have each shown a newer heartbeat of it. Fewer could be late
+/// ones of a dead process.
 const SIGNS_OF_LIFE: u8 = 4;
 
 /// What follows from a reply.
@@ -28,7 +29,8 @@ pub enum ClaimStep {
 pub struct Claimant {
     /// The next request.
     pub claim: Claim,
-    /// Whether it has served. Its targets have followed the maps since, also those in which another process has got their writes.
+    /// Whether it has served. Its targets have followed the maps since, also those in which another
+    /// process has got their writes.
     has_served: bool,
     since: Option<RoutingVersion>,
     heard: Option<HeartbeatNumber>,

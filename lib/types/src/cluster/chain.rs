@@ -14,7 +14,8 @@ use crate::{
 /// The most chains that one request creates: the log entry stays far below the largest frame.
 pub const CREATED_MAX: u32 = 4096;
 
-/// How many chains are created unless an operator names a number: 12 targets on each disk, so that it still has enough after the cluster has doubled.
+/// How many chains are created unless an operator names a number: 12 targets on each disk, so that
+/// it still has enough after the cluster has doubled.
 pub fn default_count(disks: usize, replicas: u32) -> u32 {
     let count = (disks * 12).div_ceil(replicas.max(1) as usize);
     u32::try_from(count)
@@ -108,8 +109,8 @@ impl Chain {
     }
 }
 
-/// An ordered list of chains. Layouts refer to chains by their position in it. Versions are only appended, because each
-/// file remembers the version that it was created with.
+/// An ordered list of chains. Layouts refer to chains by their position in it. Versions are only
+/// appended, because each file remembers the version that it was created with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChainTable {
     /// Its identity.

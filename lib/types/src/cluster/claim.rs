@@ -1,4 +1,5 @@
-//! Which process is a node (protocol M13, ADR 0077). A server claims its node id before it serves, and the map records the holder.
+//! Which process is a node (protocol M13, ADR 0077). A server claims its node id before it serves,
+//! and the map records the holder.
 
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +33,8 @@ pub struct Claim {
     pub boot: BootId,
     /// The lock that it has.
     pub lock: DirectoryLockId,
-    /// `NodeHolder::since` of the present holder. A dead process cannot name a later one, so its late claim does nothing.
+    /// `NodeHolder::since` of the present holder. A dead process cannot name a later one, so its
+    /// late claim does nothing.
     pub replaces: Option<RoutingVersion>,
 }
 
@@ -47,7 +49,8 @@ pub enum ClaimReply {
     Taken {
         /// The present holder.
         holder: Option<NodeHolder>,
-        /// The last heartbeat of the node that this leader has accepted, unless it was of the caller.
+        /// The last heartbeat of the node that this leader has accepted, unless it was of the
+        /// caller.
         heard: Option<HeartbeatNumber>,
     },
 }

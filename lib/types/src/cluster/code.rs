@@ -1,7 +1,9 @@
-//! Erasure codes, the groups of chains that store their shards, and the layouts of coded layers (protocol EC1, EC2, EC4).
+//! Erasure codes, the groups of chains that store their shards, and the layouts of coded layers
+//! (protocol EC1, EC2, EC4).
 //!
-//! A *stripe* is `data` consecutive shards of a layer and `parity` computed ones. All of them have the same chunk id, whose index is the
-//! number of the stripe. Each lies on another member of one group.
+//! A *stripe* is `data` consecutive shards of a layer and `parity` computed ones. All of them have
+//! the same chunk id, whose index is the number of the stripe. Each lies on another member of one
+//! group.
 
 use std::{collections::BTreeMap, fmt, ops::Range, str::FromStr};
 
@@ -53,7 +55,8 @@ impl Code {
         100 * self.width() as u64 / u64::from(self.data.max(1))
     }
 
-    /// How a layer of this length is coded: with the largest shards that need at most 5 % more space than the best ones.
+    /// How a layer of this length is coded: with the largest shards that need at most 5 % more
+    /// space than the best ones.
     pub fn coding(self, length: u64, chunk_size: u32) -> Coding {
         let sizes = std::iter::successors(Some(CHUNK_SIZE_MIN), |size| Some(2 * size));
         let sizes = sizes.take_while(|size| *size <= chunk_size.min(SHARD_SIZE_MAX));
@@ -133,7 +136,8 @@ impl Coding {
         whole * size + slot(rest % size) + u64::from(self.code.parity) * slot(rest.min(size))
     }
 
-    /// The lengths that the chunks of a replicated layer with the same bytes have, by their indices.
+    /// The lengths that the chunks of a replicated layer with the same bytes have, by their
+    /// indices.
     pub fn chunk_lengths(self, chunk_size: u32) -> BTreeMap<u32, u32> {
         let starts = (0..self.length).step_by(chunk_size as usize);
         let length =
@@ -250,7 +254,8 @@ impl Layout {
             .filter(|group| group.code == code)
     }
 
-    /// The chains of the columns in their order, or the members of the groups. Empty when the map does not know the table.
+    /// The chains of the columns in their order, or the members of the groups. Empty when the map
+    /// does not know the table.
     pub fn chains(&self, routing: &RoutingInfo) -> Vec<ChainId> {
         if self.is_coded() {
             return self.groups(routing).flat_map(Group::chains).collect();

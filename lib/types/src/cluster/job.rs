@@ -1,4 +1,5 @@
-//! Jobs: what an operator, or the manager itself, wants to happen to replicas (protocol section 16).
+//! Jobs: what an operator, or the manager itself, wants to happen to replicas (protocol section
+//! 16).
 
 use std::{fmt, str::FromStr};
 
@@ -73,11 +74,13 @@ pub enum Goal {
         /// The node that gets its targets.
         new: NodeId,
     },
-    /// The targets of nodes and disks that have been away for long are made elsewhere. Only the manager starts this.
+    /// The targets of nodes and disks that have been away for long are made elsewhere. Only the
+    /// manager starts this.
     Heal,
     /// All disks have targets by their size, and all chains have their preferred order.
     Rebalance,
-    /// Disks that are nearly full give targets to others that have space. Only the manager starts this.
+    /// Disks that are nearly full give targets to others that have space. Only the manager starts
+    /// this.
     Relieve,
     /// All chains in the versions of a table have this many replicas.
     Replicas {

@@ -1,8 +1,9 @@
 //! Layouts: they determine which chain holds which chunk of a file.
 //!
-//! Chunk `i` is on the chain at table position `(base + p[i mod stripe]) mod table length`. `p` is the permutation of
-//! `0..stripe` that the function `permutation` computes from the seed. It is specified in `docs/internals/format/layout.md` with
-//! test vectors. Since it is part of the format, it must not be replaced by the shuffle of a library.
+//! Chunk `i` is on the chain at table position `(base + p[i mod stripe]) mod table length`. `p` is
+//! the permutation of `0..stripe` that the function `permutation` computes from the seed. It is
+//! specified in `docs/internals/format/layout.md` with test vectors. Since it is part of the
+//! format, it must not be replaced by the shuffle of a library.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +21,8 @@ use crate::{
 pub const CHUNK_SIZE_MIN: u32 = 64 << 10;
 /// See `CHUNK_SIZE_MIN`.
 pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
-/// The longest file. It is the limit for u32 chunk indexes with the smallest chunk size, and far below i64::MAX.
-/// The last index is that of `ChunkId::marker`.
+/// The longest file. It is the limit for u32 chunk indexes with the smallest chunk size, and far
+/// below i64::MAX. The last index is that of `ChunkId::marker`.
 pub const FILE_LENGTH_MAX: u64 = CHUNK_SIZE_MIN as u64 * u32::MAX as u64;
 /// The widest stripe. It limits the size of the permutation that readers compute.
 pub const STRIPE_SIZE_MAX: u32 = 4096;
@@ -138,8 +139,8 @@ impl Layout {
     }
 }
 
-/// Computes a permutation of `0..count` with the Fisher-Yates shuffle, starting at the last element, and random numbers
-/// of SplitMix64.
+/// Computes a permutation of `0..count` with the Fisher-Yates shuffle, starting at the last
+/// element, and random numbers of SplitMix64.
 pub fn permutation(seed: u64, count: u32) -> Vec<u32> {
     let mut state = seed;
     let mut order: Vec<u32> = (0..count).collect();
@@ -150,8 +151,8 @@ pub fn permutation(seed: u64, count: u32) -> Vec<u32> {
     order
 }
 
-/// One element of `permutation`, without the memory for the others. It follows the swaps backwards, starting with the last one that
-/// can have touched the position.
+/// One element of `permutation`, without the memory for the others. It follows the swaps backwards,
+/// starting with the last one that can have touched the position.
 fn permuted(seed: u64, count: u32, position: u32) -> u32 {
     let mut at = u64::from(position);
     for last in at.max(1)..u64::from(count) {

@@ -1,4 +1,5 @@
-//! The map of the cluster at one version. It is immutable, shared in an `Arc`, and never replaced by an older one.
+//! The map of the cluster at one version. It is immutable, shared in an `Arc`, and never replaced
+//! by an older one.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +25,11 @@ use crate::{
 pub struct RoutingInfo {
     /// Increases with each change of the fields below.
     pub version: RoutingVersion,
-    /// The cluster that this map describes. It never changes. `None` only in the empty map that a process has before it
-    /// has an answer from a manager.
+    /// The cluster that this map describes. It never changes. `None` only in the empty map that a
+    /// process has before it has an answer from a manager.
     pub cluster: Option<ClusterId>,
-    /// The namespace whose files are on the chains; `None` until the first metadata server has created one.
+    /// The namespace whose files are on the chains; `None` until the first metadata server has
+    /// created one.
     pub namespace: Option<NamespaceId>,
     /// Every registered process.
     pub nodes: BTreeMap<NodeId, Node>,
@@ -41,7 +43,8 @@ pub struct RoutingInfo {
     pub stored: Option<StoredNamespace>,
 }
 
-/// Identifies a map. The version alone does not: managers that start from an old copy of their state use its successors again.
+/// Identifies a map. The version alone does not: managers that start from an old copy of their
+/// state use its successors again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapDigest {
     /// The version of the map.
@@ -51,7 +54,8 @@ pub struct MapDigest {
 }
 
 impl RoutingInfo {
-    /// The digest of this map. Managers store digests, so the fields are named here: a new field of the map must not change them.
+    /// The digest of this map. Managers store digests, so the fields are named here: a new field of
+    /// the map must not change them.
     pub fn digest(&self) -> MapDigest {
         let mut bytes = Vec::with_capacity(16 * self.chains.len());
         for chain in self.chains.values() {
@@ -76,9 +80,9 @@ impl RoutingInfo {
         self.nodes.get(&self.targets.get(&target)?.node)
     }
 
-    /// The live metadata server that is responsible for `duty`. It is the one for which the hash of node id and duty is
-    /// greatest (rendezvous hashing, Thaler and Ravishankar 1998). When a server fails, only its duties move to other
-    /// servers.
+    /// The live metadata server that is responsible for `duty`. It is the one for which the hash of
+    /// node id and duty is greatest (rendezvous hashing, Thaler and Ravishankar 1998). When a
+    /// server fails, only its duties move to other servers.
     pub fn metadata_server_for(&self, duty: u64) -> Option<&Node> {
         let servers = self.live(NodeKind::Meta);
         servers.max_by_key(|node| weight(node, duty))
@@ -91,7 +95,8 @@ impl RoutingInfo {
         servers
     }
 
-    /// The live movers in the order in which they are responsible for fetching a chunk, by the same rule.
+    /// The live movers in the order in which they are responsible for fetching a chunk, by the same
+    /// rule.
     pub fn movers_for(&self, chunk: ChunkId) -> Vec<&Node> {
         let duty = mix(chunk.inode.0) ^ u64::from(chunk.index);
         let mut movers: Vec<&Node> = self.live(NodeKind::Mover).collect();
@@ -116,7 +121,8 @@ impl RoutingInfo {
 }
 
 impl Layout {
-    /// The chain of a chunk; `None` when the map does not know the table or the chain, and for a coded layer.
+    /// The chain of a chunk; `None` when the map does not know the table or the chain, and for a
+    /// coded layer.
     pub fn chain_of<'a>(&self, routing: &'a RoutingInfo, index: u32) -> Option<&'a Chain> {
         if self.is_coded() {
             return None;

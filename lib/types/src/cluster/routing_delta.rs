@@ -1,7 +1,7 @@
 //! The difference between two maps. It is sent to clients and nodes that have the older one.
 //!
-//! A delta contains the entries that differ, with their content in the newer map. It can be applied only to the map
-//! that it was computed for: compared with another map, other entries may differ.
+//! A delta contains the entries that differ, with their content in the newer map. It can be applied
+//! only to the map that it was computed for: compared with another map, other entries may differ.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +82,8 @@ pub struct RoutingDelta {
 }
 
 impl RoutingInfo {
-    /// Applies a delta to this map; `None` when the delta was computed for another map, or is not newer.
+    /// Applies a delta to this map; `None` when the delta was computed for another map, or is not
+    /// newer.
     pub fn after(&self, delta: &RoutingDelta) -> Option<RoutingInfo> {
         if self.version != delta.from || self.version >= delta.to {
             return None;

@@ -86,8 +86,8 @@ pub struct Target {
     pub disk: DiskIndex,
     /// The chain that it belongs to.
     pub chain: ChainId,
-    /// The disk on which the node has last opened the target; `None` before the first time. While the chain relies on
-    /// the data of the target, the node opens it on no other disk. Neither an empty replacement of a lost disk nor an
-    /// old disk that returns has that data.
+    /// The disk on which the node has last opened the target; `None` before the first time. While
+    /// the chain relies on the data of the target, the node opens it on no other disk. Neither an
+    /// empty replacement of a lost disk nor an old disk that returns has that data.
     pub opened_on: Option<DiskId>,
 }

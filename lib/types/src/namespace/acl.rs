@@ -1,15 +1,16 @@
-//! POSIX access control lists (acl(5), after the withdrawn draft POSIX 1003.1e), and their form in the extended
-//! attributes of Linux.
+//! POSIX access control lists (acl(5), after the withdrawn draft POSIX 1003.1e), and their form in
+//! the extended attributes of Linux.
 //!
-//! An inode stores only the part of an ACL that its mode has no bits for. With an `ExtendedAcl` the group bits of the
-//! mode are the mask. So chmod(2) changes the mask, and ACL and mode cannot contradict each other.
+//! An inode stores only the part of an ACL that its mode has no bits for. With an `ExtendedAcl` the
+//! group bits of the mode are the mask. So chmod(2) changes the mask, and ACL and mode cannot
+//! contradict each other.
 
 use serde::{Deserialize, Serialize};
 
 /// The name of the extended attribute with the access ACL.
 pub const ACCESS_ATTRIBUTE: &[u8] = b"system.posix_acl_access";
-/// The name of the extended attribute with the default ACL of a directory, which new files and directories in it
-/// inherit.
+/// The name of the extended attribute with the default ACL of a directory, which new files and
+/// directories in it inherit.
 pub const DEFAULT_ATTRIBUTE: &[u8] = b"system.posix_acl_default";
 
 /// The most entries of an ACL. Linux accepts one page of them from a mount.
@@ -41,7 +42,8 @@ pub struct ExtendedAcl {
 /// A complete ACL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acl {
-    /// Nine bits as in a mode: the owner, the mask (without `extended`: the owning group), and others.
+    /// Nine bits as in a mode: the owner, the mask (without `extended`: the owning group), and
+    /// others.
     pub mode: u32,
     /// Named users and groups, and the mask, if there are any.
     pub extended: Option<Box<ExtendedAcl>>,
@@ -52,7 +54,8 @@ pub struct Acl {
 pub struct Acls {
     /// The access ACL, as far as the mode does not contain it.
     pub access: Option<Box<ExtendedAcl>>,
-    /// The default ACL of a directory. New files and directories in it get this ACL, and the umask is ignored.
+    /// The default ACL of a directory. New files and directories in it get this ACL, and the umask
+    /// is ignored.
     pub default: Option<Box<Acl>>,
 }
 
@@ -139,8 +142,8 @@ impl Acl {
         value
     }
 
-    /// The ACL of a new file or directory whose parent has this default ACL. Each class gets the rights that both the
-    /// ACL and `mode` grant.
+    /// The ACL of a new file or directory whose parent has this default ACL. Each class gets the
+    /// rights that both the ACL and `mode` grant.
     #[must_use]
     pub fn for_new(&self, mode: u32) -> Self {
         Self {
@@ -283,7 +286,8 @@ mod tests {
         assert_eq!(new.extended, acl.extended);
     }
 
-    /// Changes each byte to each value. The result must be refused, or survive encoding and decoding.
+    /// Changes each byte to each value. The result must be refused, or survive encoding and
+    /// decoding.
     #[test]
     fn invalid_values_are_refused() {
         for length in 0..VALUE.len() {

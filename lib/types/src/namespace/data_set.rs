@@ -1,5 +1,6 @@
-//! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS27). Only the processes of the role
-//! `mover` know buckets. All others see files whose chunks may not be here yet.
+//! Data sets: directories whose files are the objects of a bucket (protocol DS1 to DS27). Only the
+//! processes of the role `mover` know buckets. All others see files whose chunks may not be here
+//! yet.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,8 @@ pub const STRIPE_SIZE: u32 = 16;
 /// See `DataSetOptions::prefetch`.
 pub const PREFETCH_USUAL: u32 = 16;
 
-/// One version of an object: what the extended attribute `SOURCE_ATTRIBUTE` contains, as `URL ETAG`.
+/// One version of an object: what the extended attribute `SOURCE_ATTRIBUTE` contains, as
+/// `URL ETAG`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
     /// For example `s3://lake/imagenet/1.jpg`. The key may contain any character.
@@ -55,19 +57,23 @@ pub struct DataSetOptions {
     pub gid: u32,
     /// The permission bits of the files. Those who may read a file may also search its directory.
     pub mode: u32,
-    /// Bytes per chunk, a power of two. An object that fits into one chunk is fetched with one request.
+    /// Bytes per chunk, a power of two. An object that fits into one chunk is fetched with one
+    /// request.
     pub chunk_size: u32,
     /// The chain table of the files; `None`: the table of ordinary files.
     pub table: Option<ChainTableId>,
     /// The most bytes that are stored here. What does not fit is read from the bucket each time.
     pub limit_bytes: Option<u64>,
-    /// The bucket is listed again after this many seconds; `None`: only when an operator asks for it.
+    /// The bucket is listed again after this many seconds; `None`: only when an operator asks for
+    /// it.
     pub refresh_s: Option<u64>,
     /// Its chunks are removed only if ordinary files need the space.
     pub keep: bool,
-    /// With what they fetch in advance, movers fetch at most this many times the chunks that programs need. 1: nothing in advance.
+    /// With what they fetch in advance, movers fetch at most this many times the chunks that
+    /// programs need. 1: nothing in advance.
     pub prefetch: u32,
-    /// Files that programs write in the directory are uploaded to the same prefix, and can replace its objects.
+    /// Files that programs write in the directory are uploaded to the same prefix, and can replace
+    /// its objects.
     pub uploads: bool,
 }
 
@@ -159,8 +165,8 @@ pub fn directory_of(key: &str) -> &str {
     key.rfind('/').map_or("", |slash| &key[..=slash])
 }
 
-/// Whether a key belongs to a part of a data set or an upload: all keys if `part` is empty, the keys in a directory if it ends with `/`, else
-/// exactly this one.
+/// Whether a key belongs to a part of a data set or an upload: all keys if `part` is empty, the
+/// keys in a directory if it ends with `/`, else exactly this one.
 pub fn is_below(key: &str, part: &str) -> bool {
     if part.is_empty() || part.ends_with('/') {
         key.starts_with(part)
@@ -196,7 +202,8 @@ pub struct DataSet {
     pub eviction: Option<Eviction>,
     /// Why the present work does not continue: the message of the bucket, and a remedy.
     pub failure: Option<String>,
-    /// Why fetches for programs have failed last, and when, in seconds since 1970. `None` if they have succeeded since.
+    /// Why fetches for programs have failed last, and when, in seconds since 1970. `None` if they
+    /// have succeeded since.
     pub fetch_failure: Option<(String, u64)>,
     /// The sum of the hashes of the keys, lengths and entity tags of all files.
     pub fingerprint: u64,
@@ -226,8 +233,8 @@ impl DataSet {
 /// A file of a data set, as the metadata servers find it by its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectFile {
-    /// The file or directory. In a data set that is uploaded too, programs may have removed it, and it is 0 for an object that was
-    /// uploaded from here.
+    /// The file or directory. In a data set that is uploaded too, programs may have removed it, and
+    /// it is 0 for an object that was uploaded from here.
     pub inode: InodeId,
     /// The directory that contains it.
     pub parent: InodeId,
@@ -235,7 +242,8 @@ pub struct ObjectFile {
     pub length: u64,
     /// Bytes per chunk of the file.
     pub chunk_size: u32,
-    /// The entity tag of the object. Empty for a directory that exists only because there are objects below it.
+    /// The entity tag of the object. Empty for a directory that exists only because there are
+    /// objects below it.
     pub etag: String,
 }
 
@@ -258,14 +266,16 @@ pub struct DataSetUse {
     pub lists: u64,
     /// Requests that have failed, and were repeated or given up.
     pub failures: u64,
-    /// About how many bytes are stored here. What is reported are differences, which wrap around if they are below zero.
+    /// About how many bytes are stored here. What is reported are differences, which wrap around if
+    /// they are below zero.
     pub stored_bytes: u64,
     /// When a program last read from it, in seconds since 1970.
     pub used_s: u64,
 }
 
 impl DataSetUse {
-    /// The numbers in the order of the fields. All are sums except the last one, which is a maximum.
+    /// The numbers in the order of the fields. All are sums except the last one, which is a
+    /// maximum.
     pub fn numbers(&self) -> [u64; 8] {
         [
             self.read_bytes,

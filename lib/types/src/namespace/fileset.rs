@@ -10,7 +10,8 @@ use crate::{
     namespace::inode::{FileKind, Inode},
 };
 
-/// The directory in the top of a fileset that has its snapshots. Listings do not show it (protocol SN8).
+/// The directory in the top of a fileset that has its snapshots. Listings do not show it
+/// (protocol SN8).
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 
 ids! {
@@ -60,7 +61,8 @@ pub struct Origin {
     pub filled: Vec<u8>,
     /// The user and the group that get all files.
     pub owner: Option<(u32, u32)>,
-    /// The user who has made the clone. Unless that is root, programs of other users lose their privileges.
+    /// The user who has made the clone. Unless that is root, programs of other users lose their
+    /// privileges.
     pub creator: u32,
     /// The top of the full clone or of the directory in `.snapshots` that this is a part of.
     pub whole: Option<InodeId>,
@@ -82,7 +84,8 @@ impl Origin {
         }
     }
 
-    /// The origin for a copy of a subdirectory. One that was unfilled itself passes its own origin on (protocol CL3).
+    /// The origin for a copy of a subdirectory. One that was unfilled itself passes its own origin
+    /// on (protocol CL3).
     pub fn below(&self, subdirectory: &Inode) -> Self {
         let same = Self {
             directory: subdirectory.id,
@@ -107,7 +110,8 @@ impl Origin {
     }
 }
 
-/// How many snapshots of each period are kept (protocol SN9). With 0, none is taken and none is removed.
+/// How many snapshots of each period are kept (protocol SN9). With 0, none is taken and none is
+/// removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// One in each hour.
@@ -163,7 +167,8 @@ pub struct FilesetInfo {
 }
 
 impl FilesetInfo {
-    /// Sorts the filesets with warnings first, and then those whose snapshots and trash keep the most data.
+    /// Sorts the filesets with warnings first, and then those whose snapshots and trash keep the
+    /// most data.
     pub fn rank(&self) -> impl Ord + use<> {
         let kept = self.snapshot_bytes.saturating_add(self.trash_bytes);
         (self.warnings.is_empty(), std::cmp::Reverse(kept), self.id)
@@ -184,10 +189,12 @@ impl Destination {
     pub const AFTER_SECONDS: u64 = 3600;
 }
 
-/// The data of the files of a fileset, in bytes. What only snapshots and the trash keep is not counted.
+/// The data of the files of a fileset, in bytes. What only snapshots and the trash keep is not
+/// counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Converted {
-    /// Files that are on the table. A small change of a coded file stays on replicas, and counts here too.
+    /// Files that are on the table. A small change of a coded file stays on replicas, and counts
+    /// here too.
     pub done_bytes: u64,
     /// Files that are not there yet.
     pub waiting_bytes: u64,

@@ -1,5 +1,5 @@
-//! Inodes: the attributes of files, directories, symlinks and special files. Their names are stored in directory
-//! entries.
+//! Inodes: the attributes of files, directories, symlinks and special files. Their names are stored
+//! in directory entries.
 
 mod rare;
 
@@ -46,8 +46,8 @@ pub enum SpecialKind {
     BlockDevice,
 }
 
-/// Times in nanoseconds since 1970-01-01 UTC. Programs can set the first two, also to times before 1970. The server
-/// sets the others to its current time.
+/// Times in nanoseconds since 1970-01-01 UTC. Programs can set the first two, also to times
+/// before 1970. The server sets the others to its current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Times {
     /// Last access.
@@ -60,7 +60,8 @@ pub struct Times {
     pub birth_ns: u64,
 }
 
-/// A client's clock may be ahead of the server's by this much: an hour. Otherwise the server's time counts.
+/// A client's clock may be ahead of the server's by this much: an hour. Otherwise the server's time
+/// counts.
 pub const CLOCKS_DIFFER_NS: u64 = 3600 * 1_000_000_000;
 
 /// The modification time of a file after a report of its length.
@@ -71,7 +72,8 @@ pub enum Modified {
     Now,
     /// When the client wrote last, in nanoseconds since 1970. Its programs have seen this time.
     At(u64),
-    /// As before. The server knows the time of the last write, or a program has set another one since.
+    /// As before. The server knows the time of the last write, or a program has set another one
+    /// since.
     Before,
 }
 
@@ -92,7 +94,8 @@ impl Times {
         self.changed(now_ns);
     }
 
-    /// Updates the times after a writer's report. A client that alone writes the file calculates the same for its programs.
+    /// Updates the times after a writer's report. A client that alone writes the file calculates
+    /// the same for its programs.
     pub fn reported(&mut self, modified: Modified, now_ns: u64) {
         match modified {
             // Otherwise another client has written since, or the clock of this one is wrong.
@@ -107,8 +110,8 @@ impl Times {
         }
     }
 
-    /// Updates the change time after any change. It rises even if the clock does not: clients use it to tell which of
-    /// two answers is newer.
+    /// Updates the change time after any change. It rises even if the clock does not: clients use
+    /// it to tell which of two answers is newer.
     pub fn changed(&mut self, now_ns: u64) {
         self.ctime_ns = now_ns.max(self.ctime_ns.saturating_add(1));
     }
@@ -119,18 +122,21 @@ pub fn signed(now_ns: u64) -> i64 {
     i64::try_from(now_ns).unwrap_or(i64::MAX)
 }
 
-/// The intent of an unfinished truncate. It is stored in the inode, so that it survives crashes (protocol L5).
+/// The intent of an unfinished truncate. It is stored in the inode, so that it survives crashes
+/// (protocol L5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TruncateIntent {
     /// The new length.
     pub length: u64,
 }
 
-/// Who has changed the content of a file. A client that was cut off finds out with it whether others have written meanwhile
-/// (protocol LE12). Times are those of the server, in seconds since 1970.
+/// Who has changed the content of a file. A client that was cut off finds out with it whether
+/// others have written meanwhile (protocol LE12). Times are those of the server, in seconds
+/// since 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrittenBy {
-    /// The lowest bits of the id of the client that has reported the last change, and the time. 0: none
+    /// The lowest bits of the id of the client that has reported the last change, and the time. 0:
+    /// none
     last: (u32, u32),
     /// When another client than this one has reported a change for the last time. 0: never
     others: u32,
@@ -185,8 +191,8 @@ pub enum InodeData {
         layout: Layout,
         /// The truncate that is under way, if any.
         truncating: Option<TruncateIntent>,
-        /// How many bytes of the length no chunk holds, according to the last count. Writers report when the holes have
-        /// to be counted again.
+        /// How many bytes of the length no chunk holds, according to the last count. Writers report
+        /// when the holes have to be counted again.
         holes: u64,
         /// Who has written it.
         written_by: WrittenBy,
@@ -207,7 +213,8 @@ pub enum InodeData {
     Special {
         /// The kind of special file.
         kind: SpecialKind,
-        /// The device number, as Linux encodes it in 32 bits (`new_encode_dev`); 0 for a fifo or socket.
+        /// The device number, as Linux encodes it in 32 bits (`new_encode_dev`); 0 for a fifo or
+        /// socket.
         device: u32,
     },
 }
@@ -228,18 +235,21 @@ impl InodeFlags {
     pub const APPEND_ONLY: Self = Self(4);
     /// The flags that the superuser can change.
     pub const PROTECTING: Self = Self(Self::IMMUTABLE.0 | Self::APPEND_ONLY.0);
-    /// The holes of the file include those of all reported writes (protocol DU10). A report that may have changed them clears this, and the
-    /// count at the end of the last session sets it again.
+    /// The holes of the file include those of all reported writes (protocol DU10). A report that
+    /// may have changed them clears this, and the count at the end of the last session sets it
+    /// again.
     pub const HOLES_KNOWN: Self = Self(8);
-    /// The inode may have locks. They have keys of their own, which must be removed together with it.
+    /// The inode may have locks. They have keys of their own, which must be removed together with
+    /// it.
     pub const HAS_LOCKS: Self = Self(16);
     /// The inode may have extended attributes, the mark of lost chunks, or the upload of a
     /// directory. Their keys must be removed together with it.
     pub const HAS_EXTRAS: Self = Self(32);
-    /// The inode belongs to a data set that is uploaded too, so programs can remove or replace it (protocol DS22).
+    /// The inode belongs to a data set that is uploaded too, so programs can remove or replace it
+    /// (protocol DS22).
     pub const REPLACEABLE: Self = Self(64);
-    /// Updates of the top layer may arrive although the file has no session: a writer was lost, or has left an update whose outcome is
-    /// unknown. Only a seal ends this (protocol SN2).
+    /// Updates of the top layer may arrive although the file has no session: a writer was lost, or
+    /// has left an update whose outcome is unknown. Only a seal ends this (protocol SN2).
     pub const MAY_BE_WRITTEN: Self = Self(128);
     /// The inode is `.snapshots` or lies below it, so programs cannot change it (protocol SN8).
     pub const IN_SNAPSHOT: Self = Self(256);
@@ -277,19 +287,21 @@ pub struct Inode {
     pub gid: u32,
     /// Permission bits with setuid, setgid and sticky: `mode & 0o7777`.
     pub mode: u32,
-    /// The number of names. For a directory that is returned to a client, it also includes `.` and the `..` of its
-    /// subdirectories.
+    /// The number of names. For a directory that is returned to a client, it also includes `.` and
+    /// the `..` of its subdirectories.
     pub nlink: u32,
     /// Its times.
     pub times: Times,
     /// The part of the ACLs that is not in the mode.
     pub acls: Acls,
-    /// The data set that the file or directory belongs to, by its directory (protocol DS1). The content of such a file never changes, and
-    /// chunks that do not exist are fetched from a bucket.
+    /// The data set that the file or directory belongs to, by its directory (protocol DS1). The
+    /// content of such a file never changes, and chunks that do not exist are fetched from a
+    /// bucket.
     pub data_set: Option<InodeId>,
     /// The attributes that depend on the kind.
     pub data: InodeData,
-    /// The tree that it belongs to, by its top directory (protocol AU21). Inodes get it from their directory, and never leave it.
+    /// The tree that it belongs to, by its top directory (protocol AU21). Inodes get it from their
+    /// directory, and never leave it.
     pub tree: Option<InodeId>,
     /// Its flags.
     pub flags: InodeFlags,
@@ -473,7 +485,8 @@ impl Inode {
         self.flags.contains(InodeFlags::HAS_EXTRAS)
     }
 
-    /// Notes that the inode gets an extended attribute, or another record of `InodeFlags::HAS_EXTRAS`.
+    /// Notes that the inode gets an extended attribute, or another record of
+    /// `InodeFlags::HAS_EXTRAS`.
     pub fn note_extras(&mut self) {
         self.flags.set(InodeFlags::HAS_EXTRAS, true);
     }

@@ -1,7 +1,8 @@
-//! Layers: the content of a file as a stack of sets of chunks, which files and snapshots can share (protocol LY1).
+//! Layers: the content of a file as a stack of sets of chunks, which files and snapshots can share
+//! (protocol LY1).
 //!
-//! A chunk comes from the first layer that has it. Only the top layer is written. An *ordinary* file has only a top layer, whose id is
-//! that of its inode, and stores no stack.
+//! A chunk comes from the first layer that has it. Only the top layer is written. An *ordinary*
+//! file has only a top layer, whose id is that of its inode, and stores no stack.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +49,8 @@ pub struct Stack {
     pub top: Option<InodeId>,
     /// The upper one comes first. None has a higher limit than one above it.
     pub frozen: Vec<Layer>,
-    /// The first of them was frozen without a seal, which it gets before the stack changes again (protocol LY5).
+    /// The first of them was frozen without a seal, which it gets before the stack changes again
+    /// (protocol LY5).
     pub lacks_seal: bool,
 }
 
@@ -62,7 +64,8 @@ impl Stack {
         }
     }
 
-    /// Whether a file with this layout can have the stack. One from the network or the store must be checked.
+    /// Whether a file with this layout can have the stack. One from the network or the store must
+    /// be checked.
     pub fn is_valid(&self, layout: &Layout) -> bool {
         let fits = |it: &Layer| {
             it.layout.is_valid()
@@ -99,7 +102,8 @@ impl Stack {
         self.top == Some(layer) || self.frozen.iter().any(|it| it.id == layer)
     }
 
-    /// The lengths of the chunks that the file shows, by their indices. `lists` has the lengths of the chunks in each layer of `all`.
+    /// The lengths of the chunks that the file shows, by their indices. `lists` has the lengths of
+    /// the chunks in each layer of `all`.
     pub fn visible(&self, lists: Vec<BTreeMap<u32, u32>>) -> BTreeMap<u32, u32> {
         let mut lists = lists.into_iter();
         let mut shown = self.top.and_then(|_| lists.next()).unwrap_or_default();
@@ -143,8 +147,8 @@ impl Stack {
 }
 
 impl Layout {
-    /// The same layout for reads of a frozen layer, which do not fail because it is sealed (protocol LY9). For a coded
-    /// layer, its chunks are the data shards.
+    /// The same layout for reads of a frozen layer, which do not fail because it is sealed
+    /// (protocol LY9). For a coded layer, its chunks are the data shards.
     #[must_use]
     pub fn for_frozen(&self) -> Self {
         let mut layout = self.clone();

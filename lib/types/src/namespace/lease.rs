@@ -1,4 +1,5 @@
-//! What a client may know of the namespace without asking, while it has leases (protocol LE1 to LE8).
+//! What a client may know of the namespace without asking, while it has leases
+//! (protocol LE1 to LE8).
 
 use std::time::Duration;
 
@@ -12,24 +13,29 @@ use crate::{
 /// How long a client may use what it knows after it has sent its last successful `Follow`.
 pub const TERM: Duration = Duration::from_secs(2);
 
-/// A client that no server has heard for this long was cut off: others may have written the files that it writes (protocol LE12).
+/// A client that no server has heard for this long was cut off: others may have written the files
+/// that it writes (protocol LE12).
 pub const CUT_OFF: Duration = Duration::from_secs(20);
 
-/// How much later than the client a server considers a term as over. It covers different speeds of the clocks.
+/// How much later than the client a server considers a term as over. It covers different speeds of
+/// the clocks.
 pub const MARGIN: Duration = Duration::from_millis(100);
 
-/// A server grants terms only for this long after it began a commit which has shown that no other server has replaced or retired it
-/// (protocol MS7 and NL3).
+/// A server grants terms only for this long after it began a commit which has shown that no other
+/// server has replaced or retired it (protocol MS7 and NL3).
 pub const VALID: Duration = Duration::from_millis(1500);
 
-/// The write leases of a client end when it has been silent for this long (protocol DU1). It closes files without waiting until the end of
-/// its term, and sends their data unchecked for `CUT_OFF` after that.
+/// The write leases of a client end when it has been silent for this long (protocol DU1). It closes
+/// files without waiting until the end of its term, and sends their data unchecked for `CUT_OFF`
+/// after that.
 pub const SILENCE_LIMIT: Duration = TERM.saturating_add(CUT_OFF).saturating_add(MARGIN);
 
-/// A client gives back a write lease, or the right to manage locks, that it has not used for this long (protocol LE13).
+/// A client gives back a write lease, or the right to manage locks, that it has not used for this
+/// long (protocol LE13).
 pub const IDLE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Files with neighbouring ids share a lease: those that one client has created at about the same time.
+/// Files with neighbouring ids share a lease: those that one client has created at about the same
+/// time.
 pub const NEIGHBOURS: u64 = 256;
 
 /// What servers keep leases on (protocol UN1).
@@ -47,7 +53,8 @@ impl Unit {
         Self::Group(inode.0 / NEIGHBOURS)
     }
 
-    /// The leases that belong to it. A directory has two, because a client that may not list it must not be told of its names.
+    /// The leases that belong to it. A directory has two, because a client that may not list it
+    /// must not be told of its names.
     pub fn leases(self) -> impl Iterator<Item = Fact> {
         let (first, second) = match self {
             Self::Directory(id) => (Fact::Names(id), Some(Fact::Directory(id))),
@@ -68,17 +75,21 @@ pub enum Fact {
     Inode(InodeId),
     /// The attributes of a group of inodes with neighbouring ids.
     Inodes(u64),
-    /// That a file exists. A client that has it open answers with a session, which keeps its content.
+    /// That a file exists. A client that has it open answers with a session, which keeps its
+    /// content.
     File(InodeId),
-    /// The locks of a file. A client that manages them stores them at the server now, because another client needs one.
+    /// The locks of a file. A client that manages them stores them at the server now, because
+    /// another client needs one.
     Locks(InodeId),
-    /// The write lease of a file, which the client got when it opened the file with this session. It gives the lease back when the server
-    /// knows of everything that it has written.
+    /// The write lease of a file, which the client got when it opened the file with this session.
+    /// It gives the lease back when the server knows of everything that it has written.
     Written(InodeId, SessionId),
-    /// What a client holds of a file and no longer uses: the sessions of descriptors that programs have closed, and spare bytes in a quota.
-    /// The client gives this up, and then sends `Answer` with the number (protocol LE14).
+    /// What a client holds of a file and no longer uses: the sessions of descriptors that programs
+    /// have closed, and spare bytes in a quota. The client gives this up, and then sends `Answer`
+    /// with the number (protocol LE14).
     Unused(InodeId, u64),
-    /// The attributes of a directory. Only servers tell them from those of other inodes: clients get `Inode`.
+    /// The attributes of a directory. Only servers tell them from those of other inodes: clients
+    /// get `Inode`.
     Directory(InodeId),
 }
 

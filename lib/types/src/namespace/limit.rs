@@ -1,5 +1,5 @@
-//! Directories with limits (protocol TR6 and QU1 to QU4). A quota refuses what exceeds its limits. A cache directory removes the files
-//! that were not used for the longest time instead.
+//! Directories with limits (protocol TR6 and QU1 to QU4). A quota refuses what exceeds its limits.
+//! A cache directory removes the files that were not used for the longest time instead.
 
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,8 @@ pub struct LimitedDirectory {
     pub id: LimitId,
     /// Its limits.
     pub limits: Limits,
-    /// What it contains. For a quota, the bytes include what is reserved for files that are being written.
+    /// What it contains. For a quota, the bytes include what is reserved for files that are being
+    /// written.
     pub used: Amount,
     /// For a cache: how often files were opened for reading.
     pub hits: u64,

@@ -7,8 +7,8 @@ use crate::{codec::Versioned, id::LockOwner};
 /// The most locked ranges of one owner in one file.
 pub const RANGES_MAX: usize = 1024;
 
-/// The owner of the lock with which a client manages the locks of a file by itself (protocol LE9). It does not conflict with other
-/// locks of this client.
+/// The owner of the lock with which a client manages the locks of a file by itself (protocol LE9).
+/// It does not conflict with other locks of this client.
 pub const MANAGER: LockOwner = LockOwner(u64::MAX - 1);
 
 /// That lock. It leaves out the last byte, with which clients order their appends.
@@ -115,7 +115,8 @@ mod tests {
         }
     }
 
-    /// Tries every sequence of three changes on a file of five bytes, and compares the result with one mode per byte.
+    /// Tries every sequence of three changes on a file of five bytes, and compares the result with
+    /// one mode per byte.
     #[test]
     fn ranges_match_a_model_with_one_mode_per_byte() {
         const BYTES: u64 = 5;

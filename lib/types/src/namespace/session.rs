@@ -9,8 +9,8 @@ use crate::{
     id::{ClientId, InodeId, SessionId},
 };
 
-/// A file that is open for writing, or a program that runs. While such a session exists, the file's length is a lower
-/// bound, and its data is kept.
+/// A file that is open for writing, or a program that runs. While such a session exists, the file's
+/// length is a lower bound, and its data is kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSession {
     /// Its identity.
@@ -21,7 +21,8 @@ pub struct FileSession {
     pub client: ClientId,
     /// When the file was opened, in nanoseconds since 1970. For display only.
     pub opened_ns: u64,
-    /// The client runs the file as a program and does not write it. Other clients cannot write it meanwhile.
+    /// The client runs the file as a program and does not write it. Other clients cannot write it
+    /// meanwhile.
     pub runs: bool,
 }
 
@@ -29,9 +30,10 @@ impl Versioned for FileSession {
     const VERSION: u16 = 2;
 }
 
-/// How long a client must be missing from the manager's list until the metadata servers end its sessions and locks
-/// (protocol M7). So a client still has its locks if it has renewed its session with the manager within this time. After
-/// a change of the leading manager, clients need less time than this to register again.
+/// How long a client must be missing from the manager's list until the metadata servers end its
+/// sessions and locks (protocol M7). So a client still has its locks if it has renewed its session
+/// with the manager within this time. After a change of the leading manager, clients need less time
+/// than this to register again.
 pub const CLIENT_GONE_AFTER: Duration = Duration::from_secs(60);
 
 /// A client's session with mgmtd.

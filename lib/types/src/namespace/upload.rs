@@ -10,7 +10,8 @@ pub const PROBLEMS_MAX: usize = 20;
 /// The longest key and the longest reason in the state of an upload. S3 has no longer keys.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// The part of a key or reason that is kept. Users can make paths of any length, and the state of an upload must fit into one record.
+/// The part of a key or reason that is kept. Users can make paths of any length, and the state of
+/// an upload must fit into one record.
 pub fn shortened(text: &str) -> &str {
     let mut ends = (0..=TEXT_BYTES_MAX).rev();
     ends.find_map(|end| text.get(..end)).unwrap_or_default()
@@ -64,17 +65,21 @@ pub struct PartialUpload {
 /// What the cluster knows of the object of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedFile {
-    /// The content that the object has; `None` if there is none yet, or if it was not uploaded from here.
+    /// The content that the object has; `None` if there is none yet, or if it was not uploaded from
+    /// here.
     pub version: Option<FileVersion>,
     /// The entity tag of the object. Only an object with this tag may be replaced.
     pub etag: String,
     /// The next version, while it is uploaded in parts.
     pub partial: Option<PartialUpload>,
-    /// When the metadata server has stored this, in nanoseconds since 1970. A listing that began earlier may have an older object.
+    /// When the metadata server has stored this, in nanoseconds since 1970. A listing that began
+    /// earlier may have an older object.
     pub noted_ns: u64,
-    /// Only in a data set: a mover may have replaced or removed the object, and has not noted it yet (protocol DS26).
+    /// Only in a data set: a mover may have replaced or removed the object, and has not noted it
+    /// yet (protocol DS26).
     pub is_sending: bool,
-    /// Only in a data set: when the object was made by the clock of the bucket, in nanoseconds since 1970. 0 until a listing has shown it.
+    /// Only in a data set: when the object was made by the clock of the bucket, in nanoseconds
+    /// since 1970. 0 until a listing has shown it.
     pub modified_ns: i64,
 }
 
@@ -109,7 +114,8 @@ pub struct Upload {
     pub bytes: u64,
     /// The other files.
     pub waiting: u64,
-    /// Why files do not get into the bucket, with their keys: foreign objects in their place, or names that cannot be keys.
+    /// Why files do not get into the bucket, with their keys: foreign objects in their place, or
+    /// names that cannot be keys.
     pub problems: Vec<(String, String)>,
     /// Why nothing can be uploaded now.
     pub failure: Option<String>,
@@ -121,7 +127,8 @@ pub struct Upload {
     pub left_out: u64,
     /// The keys of some of them.
     pub left_out_keys: Vec<String>,
-    /// The newest checkpoint that has arrived as a whole, and when its last file was written, in seconds since 1970.
+    /// The newest checkpoint that has arrived as a whole, and when its last file was written, in
+    /// seconds since 1970.
     pub complete: Option<(String, u64)>,
     /// Since when finished files have been waiting without a break, in seconds since 1970.
     pub busy_since_s: Option<u64>,

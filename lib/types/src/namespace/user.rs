@@ -21,12 +21,14 @@ pub struct Identity {
 pub enum Groups {
     /// These groups.
     Known(Vec<u32>),
-    /// The client does not know the groups, because the process is in another PID namespace or has ended. The client's
-    /// kernel knows them, and has made the checks that depend on them. The server still makes all other checks.
+    /// The client does not know the groups, because the process is in another PID namespace or has
+    /// ended. The client's kernel knows them, and has made the checks that depend on them. The
+    /// server still makes all other checks.
     CheckedByKernel,
     /// See `Identity::of_client`.
     OfClient,
-    /// Like `CheckedByKernel`, but they can only be among these groups. A server uses this for a client with a grant. It is never sent.
+    /// Like `CheckedByKernel`, but they can only be among these groups. A server uses this for a
+    /// client with a grant. It is never sent.
     #[serde(skip)]
     Among(IdSet),
 }
@@ -43,8 +45,9 @@ impl Identity {
         Self::default()
     }
 
-    /// The identity of the requests that a client sends for itself: it reads ahead, or continues to use a file whose permissions were checked
-    /// when a program opened it. Without a grant this is the superuser. With a grant, such a request may do what some user of the grant may do.
+    /// The identity of the requests that a client sends for itself: it reads ahead, or continues to
+    /// use a file whose permissions were checked when a program opened it. Without a grant this is
+    /// the superuser. With a grant, such a request may do what some user of the grant may do.
     pub fn of_client() -> Self {
         Self {
             groups: Groups::OfClient,
@@ -52,8 +55,9 @@ impl Identity {
         }
     }
 
-    /// Whether the mode and the ACL of an inode give the user all of the `wanted` rights: 4 to read, 2 to write, 1 to execute or search. This is
-    /// the algorithm of acl(5). The superuser has all rights.
+    /// Whether the mode and the ACL of an inode give the user all of the `wanted` rights: 4 to
+    /// read, 2 to write, 1 to execute or search. This is the algorithm of acl(5). The superuser has
+    /// all rights.
     pub fn may(&self, inode: &Inode, wanted: u32) -> bool {
         if self.uid == 0 {
             return true;
@@ -63,7 +67,8 @@ impl Identity {
         if self.uid == inode.uid {
             return grants(owner);
         }
-        // The group bits are the mask of all entries of the ACL. Linux ignores the ACL when the mask is empty.
+        // The group bits are the mask of all entries of the ACL. Linux ignores the ACL when the
+        // mask is empty.
         let acl = inode.acls.access.as_ref();
         let unknown = self.has_unknown_groups();
         let Some(acl) = acl.filter(|_| group & 0o7 != 0) else {
@@ -101,8 +106,8 @@ impl Identity {
         self.gid == gid || matches!(&self.groups, Groups::Known(groups) if groups.contains(&gid))
     }
 
-    /// Whether the user may be a member of the group `gid`. Use this only for permissions that the client's kernel has
-    /// checked before: unknown groups count as a match.
+    /// Whether the user may be a member of the group `gid`. Use this only for permissions that the
+    /// client's kernel has checked before: unknown groups count as a match.
     pub fn may_be_member(&self, gid: u32) -> bool {
         let is_possible = match &self.groups {
             Groups::CheckedByKernel => true,

@@ -1,5 +1,5 @@
-//! The messages about who may use the cluster (protocol section 15). The methods are part of the manager's service
-//! (`rpc::mgmtd`).
+//! The messages about who may use the cluster (protocol section 15). The methods are part of the
+//! manager's service (`rpc::mgmtd`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use crate::{
 /// Asks for the list of those who may connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchPrincipalsRequest {
-    /// The version of the caller's list; 0 for none. A server confirms with it that it uses this list.
+    /// The version of the caller's list; 0 for none. A server confirms with it that it uses this
+    /// list.
     pub known: RoutingVersion,
     /// How long to wait for a newer list; 0 answers at once.
     pub wait_ms: u64,
@@ -32,7 +33,8 @@ pub struct PrincipalList {
     pub grants: BTreeMap<String, Grant>,
     /// What applies to all connections.
     pub policy: Policy,
-    /// The keys that their servers are to replace. Once a server has named its new key, `principals` has both.
+    /// The keys that their servers are to replace. Once a server has named its new key,
+    /// `principals` has both.
     pub renewing: BTreeSet<PublicKey>,
 }
 
@@ -56,7 +58,8 @@ pub struct AddPrincipalRequest {
 /// The result of removing an entry, or of changing its grant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovePrincipalReply {
-    /// The servers that have not confirmed the change in time. They accept the key as before until they reach a manager again.
+    /// The servers that have not confirmed the change in time. They accept the key as before until
+    /// they reach a manager again.
     pub unconfirmed: Vec<NodeId>,
 }
 

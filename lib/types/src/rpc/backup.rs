@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The server keeps the current records of its store for the calling client. If the client calls `BeginBackup` again,
-/// the new version replaces the old one.
+/// The server keeps the current records of its store for the calling client. If the client calls
+/// `BeginBackup` again, the new version replaces the old one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BeginBackupReply {
     /// The server's clock, in nanoseconds since 1970.

@@ -1,5 +1,6 @@
-//! The methods and messages of the metadata service. Names are bytes, because Linux does not define an encoding.
-//! Retries of changes with the same `Caller::request` take effect only once (protocol N2).
+//! The methods and messages of the metadata service. Names are bytes, because Linux does not define
+//! an encoding. Retries of changes with the same `Caller::request` take effect only once
+//! (protocol N2).
 
 mod attributes;
 mod checks;
@@ -115,15 +116,16 @@ methods! { Meta:
     RemoveXattr = 19, "meta.remove_xattr", XattrRequest => (), by CLIENTS;
     /// mknod: creates a fifo, socket or device.
     MakeNode = 20, "meta.make_node", MakeNodeRequest => NewName, by CLIENTS;
-    /// fcntl(F_SETLK), flock: takes or releases a lock. Fails with `Locked` when another owner has a conflicting lock.
+    /// fcntl(F_SETLK), flock: takes or releases a lock. Fails with `Locked` when another owner has
+    /// a conflicting lock.
     SetLock = 21, "meta.set_lock", SetLockRequest => (), by CLIENTS;
     /// fcntl(F_GETLK): finds a lock that conflicts with the given one.
     GetLock = 22, "meta.get_lock", GetLockRequest => Option<FileLock>, by CLIENTS;
-    /// Waits until no other owner has a conflicting lock, or for a few seconds. Takes no lock. Returns whether there is
-    /// none.
+    /// Waits until no other owner has a conflicting lock, or for a few seconds. Takes no lock.
+    /// Returns whether there is none.
     AwaitLock = 25, "meta.await_lock", GetLockRequest => bool, by CLIENTS;
-    /// Opens a file to run it as a program. It stores a session that keeps other clients from writing the file. `Close`
-    /// ends it.
+    /// Opens a file to run it as a program. It stores a session that keeps other clients from
+    /// writing the file. `Close` ends it.
     Run = 26, "meta.run", RunRequest => Inode, by CLIENTS;
     /// Sets the layout that new files below a directory get.
     SetLayout = 23, "meta.set_layout", SetLayoutRequest => Inode, by ADMINS;
@@ -135,45 +137,53 @@ methods! { Meta:
     ReadBackup = 31, "meta.read_backup", ReadBackupRequest => ReadBackupReply, by ADMINS;
     /// Releases the records that `BeginBackup` keeps.
     EndBackup = 32, "meta.end_backup", () => (), by ADMINS;
-    /// A page of the files that have lost chunks, found when the namespace was restored from a backup. Only for the
-    /// superuser.
+    /// A page of the files that have lost chunks, found when the namespace was restored from a
+    /// backup. Only for the superuser.
     ListLacking = 33, "meta.list_lacking", ListLackingRequest => LackingReply, by ADMINS;
-    /// Makes holes of the chunks that a file has lost, so that it can be read. Only for the superuser.
+    /// Makes holes of the chunks that a file has lost, so that it can be read. Only for the
+    /// superuser.
     AcceptLoss = 34, "meta.accept_loss", InodeRequest => Inode, by ADMINS;
-    /// Records that a backup is complete. The argument is the time of its version, in nanoseconds since 1970. Only for
-    /// the superuser.
+    /// Records that a backup is complete. The argument is the time of its version, in nanoseconds
+    /// since 1970. Only for the superuser.
     NoteBackup = 35, "meta.note_backup", u64 => (), by ADMINS;
     /// The time of the newest complete backup.
     LastBackup = 36, "meta.last_backup", () => Option<u64>, by VIEWERS;
     /// Makes an empty directory the top of a tree (protocol AU21).
     CreateTree = 37, "meta.create_tree", InodeRequest => Inode, by ADMINS;
-    /// Renews what the client may know without asking, and waits for a moment for notices of changes (protocol LE3).
+    /// Renews what the client may know without asking, and waits for a moment for notices of
+    /// changes (protocol LE3).
     Follow = 91, "meta.follow", FollowRequest => FollowReply, by CLIENTS;
-    /// Makes the clients of another server give up what a transaction is about to change (protocol MS4). `None` if that server is not the
-    /// process that the request names.
+    /// Makes the clients of another server give up what a transaction is about to change
+    /// (protocol MS4). `None` if that server is not the process that the request names.
     Tell = 92, "meta.tell", TellRequest => Option<Vec<Reader>>, by META;
     /// Ends what a `Tell` or an `Admit` has begun (protocol MS5).
     Done = 93, "meta.done", DoneRequest => (), by META;
-    /// Makes a client of another server give back write leases (protocol MS9). `None` if the client has left that server.
+    /// Makes a client of another server give back write leases (protocol MS9). `None` if the client
+    /// has left that server.
     Recall = 94, "meta.recall", RecallRequest => Option<RecallReply>, by META;
-    /// Asks clients of another server for locks or spare bytes (protocol MS10). The result is whether any has answered.
+    /// Asks clients of another server for locks or spare bytes (protocol MS10). The result is
+    /// whether any has answered.
     Ask = 95, "meta.ask", AskRequest => bool, by META;
     /// Lets an operation add to a quota or cache that is nearly full, until `Done` (protocol MS10).
     Admit = 96, "meta.admit", AdmitRequest => crate::limit::Amount, by META;
-    /// Gives back a write lease: the server knows of everything that the client has written to the file (protocol LE10).
+    /// Gives back a write lease: the server knows of everything that the client has written to the
+    /// file (protocol LE10).
     GiveBack = 41, "meta.give_back", GiveBackRequest => (), by CLIENTS;
-    /// Opens a file for writing and gives the client its write lease, so that it can send old data (protocol DU3). False if another client
-    /// has changed the file, or has it open for writing. The client ends the session in any case.
+    /// Opens a file for writing and gives the client its write lease, so that it can send old data
+    /// (protocol DU3). False if another client has changed the file, or has it open for writing.
+    /// The client ends the session in any case.
     Reclaim = 90, "meta.reclaim", ReclaimRequest => bool, by CLIENTS;
-    /// Ends write sessions of several files, each as `Close` does. `None` if nothing was changed, because one of them needs a request of its
-    /// own.
+    /// Ends write sessions of several files, each as `Close` does. `None` if nothing was changed,
+    /// because one of them needs a request of its own.
     CloseAll = 42, "meta.close_all", Vec<CloseRequest> => Option<Vec<Inode>>, by CLIENTS;
-    /// A capability with all rights that the caller's grant has to the chunks of a file (protocol AU12). `None` if the caller has no grant.
+    /// A capability with all rights that the caller's grant has to the chunks of a file
+    /// (protocol AU12). `None` if the caller has no grant.
     GetCapability = 43, "meta.get_capability", CapabilityRequest => Option<Capability>, by CLIENTS;
-    /// The attributes of a file, and whether another client has it open for writing or a truncate is under way.
+    /// The attributes of a file, and whether another client has it open for writing or a truncate
+    /// is under way.
     GetWriters = 64, "meta.get_writers", InodeRequest => (Inode, bool), by CLIENTS;
-    /// Binds a new directory to a bucket, or changes the options of a data set that exists (protocol DS1). This and the following
-    /// methods are only for the superuser.
+    /// Binds a new directory to a bucket, or changes the options of a data set that exists
+    /// (protocol DS1). This and the following methods are only for the superuser.
     AddDataSet = 50, "meta.add_data_set", AddDataSetRequest => DataSet, by ADMINS;
     /// All data sets, and how much they were used.
     ListDataSets = 51, "meta.list_data_sets", () => Vec<(DataSet, DataSetUse)>, by MOVERS.and(VIEWERS);
@@ -181,26 +191,32 @@ methods! { Meta:
     ImportObjects = 52, "meta.import_objects", ImportRequest => ImportReply, by MOVERS;
     /// Begins or ends work on a data set.
     ChangeDataSet = 53, "meta.change_data_set", ChangeDataSetRequest => DataSet, by MOVERS.and(ADMINS);
-    /// Removes some files of a data set that is being removed. `None` if it does not exist any more.
+    /// Removes some files of a data set that is being removed. `None` if it does not exist any
+    /// more.
     PruneDataSet = 54, "meta.prune_data_set", InodeRequest => Option<DataSet>, by MOVERS;
     /// Adds to what is known about the use of a data set. For all users.
     CountUse = 55, "meta.count_use", CountUseRequest => (), by CLIENTS;
     /// A page of the files of a data set in the order of their keys.
     ListObjects = 56, "meta.list_objects", ListObjectsRequest => ListObjectsReply, by MOVERS.and(ADMINS);
-    /// Removes files whose objects have vanished. Returns how many of the keys it has looked at, from the first one on.
+    /// Removes files whose objects have vanished. Returns how many of the keys it has looked at,
+    /// from the first one on.
     PruneObjects = 57, "meta.prune_objects", PruneRequest => u32, by MOVERS;
-    /// Says what up to `LISTED_MAX` inodes stand for. `None` for one that does not exist or belongs to no data set. The last ones can be missing.
+    /// Says what up to `LISTED_MAX` inodes stand for. `None` for one that does not exist or belongs
+    /// to no data set. The last ones can be missing.
     DescribeObjects = 58, "meta.describe_objects", Vec<InodeId> => Vec<Option<Described>>, by MOVERS;
     /// Replaces a file of a data set by a copy that programs can change (protocol DS24).
     PublishCopy = 59, "meta.publish_copy", PublishCopyRequest => (), by MOVERS;
-    /// Begins a session that keeps a file if it is removed, and that hinders no program (protocol DS14). `Close` ends it. Returns false for a file
-    /// that can be executed, which gets none.
+    /// Begins a session that keeps a file if it is removed, and that hinders no program
+    /// (protocol DS14). `Close` ends it. Returns false for a file that can be executed, which gets
+    /// none.
     KeepFile = 65, "meta.keep_file", RunRequest => bool, by MOVERS;
     /// Whether files are in the bucket. `None` if the directory is not uploaded. For all users.
     CheckUpload = 66, "meta.check_upload", CheckUploadRequest => Option<CheckUploadReply>, by CLIENTS;
-    /// The objects of a data set that have to be removed from the bucket (protocol DS26). For all users who may list its directories.
+    /// The objects of a data set that have to be removed from the bucket (protocol DS26). For all
+    /// users who may list its directories.
     ListRemoved = 67, "meta.list_removed", ListUploadedRequest => ListRemovedReply, by CLIENTS;
-    /// Lets the finished files of a directory appear in a bucket (protocol DS14), or ends that if there is no target.
+    /// Lets the finished files of a directory appear in a bucket (protocol DS14), or ends that if
+    /// there is no target.
     BindUpload = 60, "meta.bind_upload", BindUploadRequest => (), by ADMINS;
     /// All uploads.
     ListUploads = 61, "meta.list_uploads", () => Vec<Upload>, by MOVERS.and(VIEWERS);
@@ -208,21 +224,24 @@ methods! { Meta:
     NoteUpload = 62, "meta.note_upload", NoteUploadRequest => (), by MOVERS;
     /// A page of what was uploaded.
     ListUploaded = 63, "meta.list_uploaded", ListUploadedRequest => ListUploadedReply, by MOVERS;
-    /// Does the same as `RemoveTree` if the user could remove each name in the tree (protocol TR4). Returns false and changes nothing if
-    /// the tree has too many names to check them.
+    /// Does the same as `RemoveTree` if the user could remove each name in the tree (protocol TR4).
+    /// Returns false and changes nothing if the tree has too many names to check them.
     RemoveSmallTree = 70, "meta.remove_small_tree", NameRequest => bool, by CLIENTS;
     /// Creates several files without names, for `Publish`.
     CreateUnnamed = 71, "meta.create_unnamed", CreateUnnamedRequest => Vec<Inode>, by CLIENTS;
     /// Gives a file without a name its length and its name, and ends its session (protocol TR7).
     Publish = 72, "meta.publish", PublishRequest => ChangedNames, by CLIENTS;
-    /// Sets or removes the quota of a directory (protocol QU1). Returns false if its content needs `Recount`.
+    /// Sets or removes the quota of a directory (protocol QU1). Returns false if its content needs
+    /// `Recount`.
     SetQuota = 75, "meta.set_quota", SetLimitsRequest => bool, by ADMINS;
     /// Sets or removes the limits of a cache directory (protocol TR6). Returns false if its content
     /// needs `Recount`. Only for its owner.
     SetCache = 76, "meta.set_cache", SetLimitsRequest => bool, by CLIENTS;
-    /// Counts a page of the names in a directory for the same limits as the directory (protocol QU4).
+    /// Counts a page of the names in a directory for the same limits as the directory
+    /// (protocol QU4).
     Recount = 77, "meta.recount", RecountRequest => RecountReply, by CLIENTS;
-    /// A page of the quotas and cache directories that follow the given one. The last page is empty.
+    /// A page of the quotas and cache directories that follow the given one. The last page is
+    /// empty.
     ListLimits = 78, "meta.list_limits", Option<LimitId> => Vec<LimitedDirectory>, by ADMINS;
     /// The quota for which an inode counts.
     GetQuota = 79, "meta.get_quota", InodeRequest => Option<LimitedDirectory>, by CLIENTS;
@@ -232,11 +251,13 @@ methods! { Meta:
     NoteUses = 81, "meta.note_uses", Vec<(InodeId, CacheUse)> => (), by CLIENTS;
     /// Gives back what a file has reserved beyond the bytes of the request (protocol QU5).
     Unreserve = 82, "meta.unreserve", ReserveRequest => (), by CLIENTS;
-    /// Says that the client has done what the notice `Fact::Unused` with this number asks for (protocol LE14).
+    /// Says that the client has done what the notice `Fact::Unused` with this number asks for
+    /// (protocol LE14).
     Answer = 83, "meta.answer", u64 => (), by CLIENTS;
     /// Finds the inodes of many names in one directory. The client must not cache the result.
     LookupAll = 84, "meta.lookup_all", NamesRequest => Vec<Option<Inode>>, by CLIENTS;
-    /// Like `BeginBackup`, also on FoundationDB. Returns whether all pages will have one version, and the time in nanoseconds since 1970 (protocol CK1).
+    /// Like `BeginBackup`, also on FoundationDB. Returns whether all pages will have one version,
+    /// and the time in nanoseconds since 1970 (protocol CK1).
     BeginCheck = 85, "meta.begin_check", () => (bool, u64), by ADMINS;
     /// An inode as it is stored, with its writers. It recalls no lease (protocol CK4).
     InspectFile = 86, "meta.inspect_file", InodeRequest => Option<FileState>, by ADMINS;
@@ -248,8 +269,9 @@ methods! { Meta:
     SumUsage = 89, "meta.sum_usage", UsageRequest => UsageReply, by ADMINS;
     /// The quota or the cache that was set on this very directory.
     GetLimits = 97, "meta.get_limits", LimitId => Option<LimitedDirectory>, by ADMINS;
-    /// Makes a tree with limits inside of a tree, or returns the one that has the name (protocol KU2). This and the following methods are for
-    /// root in the outer tree (protocol KU4).
+    /// Makes a tree with limits inside of a tree, or returns the one that has the name
+    /// (protocol KU2). This and the following methods are for root in the outer tree
+    /// (protocol KU4).
     ProvideTree = 98, "meta.provide_tree", ProvideTreeRequest => InnerTree, by CLIENTS;
     /// The inner tree with this name, if there is one.
     FindInnerTree = 99, "meta.find_inner_tree", NameRequest => Option<InnerTree>, by CLIENTS;
@@ -259,14 +281,15 @@ methods! { Meta:
     RemoveInnerTree = 101, "meta.remove_inner_tree", NameRequest => bool, by CLIENTS;
     /// Gives a file a top layer that the caller may write (protocol LY6).
     Thaw = 102, "meta.thaw", ThawRequest => Inode, by CLIENTS;
-    /// copy_file_range(2): gives the layers of one file to another one (protocol LY11). Returns the destination. `None` if the bytes have
-    /// to be copied.
+    /// copy_file_range(2): gives the layers of one file to another one (protocol LY11). Returns the
+    /// destination. `None` if the bytes have to be copied.
     ShareLayers = 103, "meta.share_layers", ShareRequest => Option<Inode>, by CLIENTS;
     /// Like `GetCapability`, for a layer of a file (protocol LY10).
     GetLayerCapability = 104, "meta.get_layer_capability", LayerCapabilityRequest => Option<Capability>, by CLIENTS;
     /// Whether a file, a snapshot or the trash has the layer with this id.
     IsLayerUsed = 105, "meta.is_layer_used", InodeRequest => bool, by ADMINS;
-    /// Makes a directory a fileset if it is none, and changes its settings (protocol VO1). The text becomes its label.
+    /// Makes a directory a fileset if it is none, and changes its settings (protocol VO1). The text
+    /// becomes its label.
     SetFileset = 106, "meta.set_fileset", At<(FilesetChange, String)> => FilesetInfo, by CLIENTS;
     /// The fileset whose top this directory is.
     GetFileset = 107, "meta.get_fileset", At<()> => Option<FilesetInfo>, by CLIENTS;
@@ -294,7 +317,8 @@ methods! { Meta:
     EmptyTrash = 118, "meta.empty_trash", At<TrashRequest> => TrashPage, by CLIENTS;
     /// Like `ProvideTree`, with the content of another inner tree (protocol KU26).
     ProvideClone = 119, "meta.provide_clone", ProvideCloneRequest => InnerTree, by CLIENTS;
-    /// Chooses the table to which the files of a fileset are converted, or none (protocol EC11). Only root may do this.
+    /// Chooses the table to which the files of a fileset are converted, or none (protocol EC11).
+    /// Only root may do this.
     SetConversion = 120, "meta.set_conversion", At<Option<Destination>> => (), by CLIENTS;
     /// That table, and how far the files are.
     GetConversion = 121, "meta.get_conversion", At<()> => Option<Conversion>, by CLIENTS;

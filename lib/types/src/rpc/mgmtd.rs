@@ -44,7 +44,8 @@ use crate::{
 methods! { Mgmtd:
     /// Reports that a node is alive, and the state of its targets. Renews the lease.
     SendHeartbeat = 1, "mgmtd.heartbeat", Heartbeat => HeartbeatReply, by SERVERS;
-    /// Returns what has changed since the caller's map: at once, or as soon as something changes (long polling).
+    /// Returns what has changed since the caller's map: at once, or as soon as something changes
+    /// (long polling).
     WatchRouting = 2, "mgmtd.watch_routing", WatchRoutingRequest => RoutingNews, by ALL;
     /// Opens or renews a client's session. Returns the grant of its key.
     ExtendClientSession = 3, "mgmtd.extend_client_session", ClientSession => Option<Grant>, by CLIENTS;
@@ -83,23 +84,28 @@ methods! { Mgmtd:
     TakeVersion = 18, "mgmtd.take_version", () => RoutingVersion, by META;
     /// Tells a new manager without a log that the managers of a cluster have added it as a member.
     EnlistManager = 19, "mgmtd.enlist_manager", EnlistManagerRequest => (), by MANAGERS;
-    /// Records the first namespace of the cluster. Repeating it does nothing. A different namespace is refused.
+    /// Records the first namespace of the cluster. Repeating it does nothing. A different namespace
+    /// is refused.
     RecordNamespace = 20, "mgmtd.record_namespace", NamespaceId => (), by META;
-    /// The list of those who may connect: at once, or as soon as it changes (long polling). `None` if the caller has it.
+    /// The list of those who may connect: at once, or as soon as it changes (long polling). `None`
+    /// if the caller has it.
     WatchPrincipals = 21, "mgmtd.watch_principals", WatchPrincipalsRequest => Option<PrincipalList>, by SERVERS.and(VIEWERS);
     /// Adds a process or person to this list.
     AddPrincipal = 22, "mgmtd.add_principal", AddPrincipalRequest => Principal, by ADMINS;
     /// Removes the entry with this name. Returns when no server accepts its key any more.
     RemovePrincipal = 23, "mgmtd.remove_principal", String => RemovePrincipalReply, by ADMINS;
-    /// Replaces the key of an invitation, with which the caller has connected, by the caller's own key. A standing invitation stays.
+    /// Replaces the key of an invitation, with which the caller has connected, by the caller's own
+    /// key. A standing invitation stays.
     Join = 24, "mgmtd.join", PublicKey => Principal, by INVITED;
-    /// Replaces the grant of the client with this name. Returns when no server uses the old one any more.
+    /// Replaces the grant of the client with this name. Returns when no server uses the old one any
+    /// more.
     SetGrant = 25, "mgmtd.set_grant", (String, Option<Grant>) => RemovePrincipalReply, by ADMINS;
     /// Adds an admin, for an operator who has lost the only key and can read that of a manager.
     RecoverAdmin = 27, "mgmtd.recover_admin", RecoverAdminRequest => Principal, by MANAGERS;
     /// Chooses what is encrypted. Returns the servers that have not confirmed it in time.
     SetEncryption = 30, "mgmtd.set_encryption", Encryption => Vec<NodeId>, by ADMINS;
-    /// Begins the list of an open cluster, with this key as its first admin. The servers then make their keys.
+    /// Begins the list of an open cluster, with this key as its first admin. The servers then make
+    /// their keys.
     StartList = 31, "mgmtd.start_list", PublicKey => (), by ADMINS;
     /// Makes the cluster protected or open. Returns the servers that have not confirmed it in time.
     SetAdmission = 32, "mgmtd.set_admission", SetAdmissionRequest => Vec<NodeId>, by ADMINS;
@@ -107,7 +113,8 @@ methods! { Mgmtd:
     ListKeyless = 33, "mgmtd.list_keyless", () => Vec<Keyless>, by VIEWERS;
     /// Asks the server with this name to replace its key. Returns that key.
     RenewKey = 34, "mgmtd.renew_key", String => PublicKey, by ADMINS;
-    /// Lists the next key of the calling server beside its present one. Returns when the other servers accept both.
+    /// Lists the next key of the calling server beside its present one. Returns when the other
+    /// servers accept both.
     AnnounceKey = 35, "mgmtd.announce_key", PublicKey => (), by SERVERS;
     /// Starts a job. If an active one has the same goal, returns that one.
     StartJob = 36, "mgmtd.start_job", Goal => JobId, by ADMINS;
@@ -123,20 +130,24 @@ methods! { Mgmtd:
     ChangeSetting = 41, "mgmtd.change_setting", (SettingKey, Option<String>) => (), by ADMINS;
     /// The settings, and what the servers do with them.
     ListSettings = 42, "mgmtd.list_settings", () => Vec<Setting>, by VIEWERS;
-    /// Raises the level of the cluster to that of this release. Servers cannot go back to an older release afterwards.
+    /// Raises the level of the cluster to that of this release. Servers cannot go back to an older
+    /// release afterwards.
     FinishUpgrade = 43, "mgmtd.finish_upgrade", () => (), by ADMINS;
     /// Names the servers that a client cannot reach although they are alive.
     ReportUnreachable = 44, "mgmtd.report_unreachable", (ClientId, Vec<NodeId>) => (), by CLIENTS;
-    /// Like `WatchRouting`, for a storage node. It is refused if the managers' map does not descend from the one that the node has (protocol RM2).
+    /// Like `WatchRouting`, for a storage node. It is refused if the managers' map does not descend
+    /// from the one that the node has (protocol RM2).
     FollowRouting = 45, "mgmtd.follow_routing", FollowRoutingRequest => RoutingNews, by STORAGE;
-    /// Records the files of the namespace, or refuses with `Conflict`. Returns a version of the map that has them, when all storage nodes that
-    /// are alive have stored it (protocol NL1 and NL5). Repeating it only waits.
+    /// Records the files of the namespace, or refuses with `Conflict`. Returns a version of the map
+    /// that has them, when all storage nodes that are alive have stored it (protocol NL1 and NL5).
+    /// Repeating it only waits.
     RecordStoredNamespace = 46, "mgmtd.record_stored_namespace", RecordStoredNamespaceRequest => RoutingVersion, by META;
     /// Takes the details of a server. Returns the addresses of the managers.
     SendDetails = 47, "mgmtd.details", (NodeId, NodeKind, ServerDetails) => Vec<String>, by SERVERS;
     /// The details of the servers that are alive.
     ListDetails = 48, "mgmtd.list_details", () => Vec<(NodeId, ServerDetails)>, by VIEWERS;
-    /// Adds an invitation that works for any number of servers, until it is removed (protocol AU23).
+    /// Adds an invitation that works for any number of servers, until it is removed
+    /// (protocol AU23).
     AddStandingInvitation = 49, "mgmtd.add_standing_invitation", AddPrincipalRequest => Principal, by ADMINS;
     /// Takes the report of a client that has a session.
     ReportUsage = 50, "mgmtd.report_usage", (ClientId, ClientReport) => Watched, by CLIENTS;
@@ -148,9 +159,11 @@ methods! { Mgmtd:
     ListEvents = 53, "mgmtd.list_events", u64 => Vec<Event>, by MANAGERS.and(VIEWERS);
     /// The targets that were removed from their chains, and whose data is going to be deleted.
     ListLeftovers = 54, "mgmtd.list_leftovers", () => Vec<TargetId>, by VIEWERS;
-    /// Takes the filesets that a metadata server finds most notable, at most `report::FILESETS_MAX`. They replace the earlier ones.
+    /// Takes the filesets that a metadata server finds most notable, at most
+    /// `report::FILESETS_MAX`. They replace the earlier ones.
     SendFilesets = 56, "mgmtd.filesets", (NodeId, Vec<crate::fileset::FilesetInfo>) => (), by META;
-    /// Makes the caller the process whose heartbeats count for a node, unless another one may still serve (protocol M13).
+    /// Makes the caller the process whose heartbeats count for a node, unless another one may still
+    /// serve (protocol M13).
     ClaimNode = 58, "mgmtd.claim_node", Claim => ClaimReply, by SERVERS;
 }
 
@@ -188,16 +201,18 @@ pub struct Heartbeat {
     pub routing_version: RoutingVersion,
     /// The resyncs that its targets send.
     pub resyncs: Vec<ResyncReport>,
-    /// Targets that one of this node's targets has as a successor but cannot reach. They count as Offline while they
-    /// are not serving. If they are serving, they are asked to step down.
+    /// Targets that one of this node's targets has as a successor but cannot reach. They count as
+    /// Offline while they are not serving. If they are serving, they are asked to step down.
     pub cut_off: Vec<TargetId>,
-    /// The cluster that the node belongs to, if it knows that. Managers of another cluster refuse the heartbeat.
+    /// The cluster that the node belongs to, if it knows that. Managers of another cluster refuse
+    /// the heartbeat.
     pub cluster: Option<ClusterId>,
     /// The version of the list of those who may connect that it uses; 0 in an open cluster.
     pub principals: RoutingVersion,
     /// Those targets in `HeartbeatReply::delete` that are not on their disks any more.
     pub deleted: Vec<TargetId>,
-    /// If set, `targets` has only those that have changed since that heartbeat was answered (protocol M10).
+    /// If set, `targets` has only those that have changed since that heartbeat was answered
+    /// (protocol M10).
     pub changes_since: Option<HeartbeatNumber>,
     /// The digests of some of its targets that have served last (protocol S6).
     pub digests: Vec<(TargetId, ContentDigest)>,
@@ -212,9 +227,11 @@ pub struct DiskReport {
     pub disk: DiskIndex,
     /// The id of the SSD; `None` while the disk is not open.
     pub id: Option<DiskId>,
-    /// The space that chunks use, and what can still be written, in bytes. It shrinks when other programs fill the file system.
+    /// The space that chunks use, and what can still be written, in bytes. It shrinks when other
+    /// programs fill the file system.
     pub capacity_bytes: u64,
-    /// The space that chunks use, in bytes. Those of data sets do not count, because they are evicted when it is needed (protocol DS10).
+    /// The space that chunks use, in bytes. Those of data sets do not count, because they are
+    /// evicted when it is needed (protocol DS10).
     pub used_bytes: u64,
     /// Why the disk is out of service, if it is.
     pub failure: Option<String>,
@@ -246,8 +263,8 @@ pub struct TargetReport {
     pub version_sum: u64,
 }
 
-/// The progress of a resync, reported by the node that sends the chunks. Totals are estimates, because chunks are
-/// created and removed meanwhile.
+/// The progress of a resync, reported by the node that sends the chunks. Totals are estimates,
+/// because chunks are created and removed meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResyncReport {
     /// The target that receives the chunks.
@@ -268,28 +285,31 @@ pub struct ResyncReport {
     pub bytes_per_second: u64,
     /// An estimate from the recent progress; `None` when there was none.
     pub seconds_left: Option<u64>,
-    /// Chunks that were skipped because they could not be read or sent. They are retried at the end.
+    /// Chunks that were skipped because they could not be read or sent. They are retried at the
+    /// end.
     pub left_chunks: u64,
 }
 
 /// The reply to a heartbeat. It renews the lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// The length of the lease in milliseconds. The node counts it from when it *sent* the heartbeat (protocol M4).
+    /// The length of the lease in milliseconds. The node counts it from when it *sent* the
+    /// heartbeat (protocol M4).
     pub lease_ms: u64,
     /// The newest version of the map. A node with an older map requests the new one.
     pub routing_version: RoutingVersion,
-    /// Targets of the node that should go out of service for a short time, because an operator wants it or their
-    /// predecessor cannot reach them.
+    /// Targets of the node that should go out of service for a short time, because an operator
+    /// wants it or their predecessor cannot reach them.
     pub step_down: Vec<StepDown>,
     /// The newest secret for capabilities (protocol AU13). Only for servers that have shown a key.
     pub secret: Option<Secret>,
-    /// Targets that were removed from their chains, and whose data the node is to delete from these disks (protocol OP4).
+    /// Targets that were removed from their chains, and whose data the node is to delete from these
+    /// disks (protocol OP4).
     pub delete: Vec<(TargetId, DiskIndex)>,
 }
 
-/// Asks a node to take a target out of service and to report it Offline. Then no client reads from the target any more
-/// when the other replicas continue without it.
+/// Asks a node to take a target out of service and to report it Offline. Then no client reads from
+/// the target any more when the other replicas continue without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepDown {
     /// Which target.
@@ -332,8 +352,8 @@ pub enum RoutingNews {
 }
 
 impl RoutingNews {
-    /// The resulting map, when the caller has `known`; `None` when it is not newer, or the difference is for another
-    /// map.
+    /// The resulting map, when the caller has `known`; `None` when it is not newer, or the
+    /// difference is for another map.
     pub fn onto(self, known: &RoutingInfo) -> Option<RoutingInfo> {
         match self {
             Self::Nothing => None,
@@ -374,7 +394,8 @@ pub struct CreateChainsReply {
     pub version: ChainTableVersion,
 }
 
-/// The raw space of the live storage nodes. The usable space is this divided by the number of replicas.
+/// The raw space of the live storage nodes. The usable space is this divided by the number of
+/// replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceReply {
     /// Total bytes.
@@ -393,8 +414,8 @@ pub struct SpaceReply {
     pub cut_off: Vec<TargetId>,
     /// Nodes of all kinds that have missed heartbeats, but are not considered failed yet.
     pub late: Vec<LateNode>,
-    /// The disks on which managers and metadata servers keep their own data. They store no chunks, so they do not count
-    /// above.
+    /// The disks on which managers and metadata servers keep their own data. They store no chunks,
+    /// so they do not count above.
     pub server_disks: Vec<DiskSpace>,
 }
 
@@ -464,6 +485,7 @@ pub struct AddManagerRequest {
 pub struct RemoveManagerRequest {
     /// Its node id.
     pub id: NodeId,
-    /// Remove it also if another manager is away, which will accept its key when it returns (protocol AU4).
+    /// Remove it also if another manager is away, which will accept its key when it returns
+    /// (protocol AU4).
     pub force: bool,
 }

@@ -1,4 +1,5 @@
-//! The methods and messages of movers, which fetch the chunks of data sets from buckets (protocol DS5 to DS9).
+//! The methods and messages of movers, which fetch the chunks of data sets from buckets
+//! (protocol DS5 to DS9).
 
 use std::ops::Range;
 
@@ -18,11 +19,14 @@ use crate::{
 };
 
 methods! { Mover:
-    /// Fetches a part of a chunk that does not exist on its chain. The mover also stores the whole chunk if there is space.
+    /// Fetches a part of a chunk that does not exist on its chain. The mover also stores the whole
+    /// chunk if there is space.
     Fetch = 1, "mover.fetch", FetchRequest => FetchReply, by META.and(CLIENTS);
-    /// Begins a task, unless the same request has begun it, and waits a moment for its end. The client repeats this until it is done.
+    /// Begins a task, unless the same request has begun it, and waits a moment for its end. The
+    /// client repeats this until it is done.
     RunTask = 2, "mover.run_task", TaskRequest => TaskState, by CLIENTS;
-    /// Reads layers, and stores some stripes of the coded layer that will stand for them (protocol EC11). It can be repeated.
+    /// Reads layers, and stores some stripes of the coded layer that will stand for them
+    /// (protocol EC11). It can be repeated.
     Encode = 3, "mover.encode", EncodeRequest => (), by META;
 }
 
@@ -82,7 +86,8 @@ pub struct FetchRequest {
     pub index: u32,
     /// The first byte inside the chunk.
     pub offset: u32,
-    /// The number of bytes. The range lies inside the file. 0: the mover only stores the chunk, and answers when that is done.
+    /// The number of bytes. The range lies inside the file. 0: the mover only stores the chunk, and
+    /// answers when that is done.
     pub length: u32,
     /// The buffer for the bytes.
     pub destination: BulkIndex,

@@ -14,7 +14,8 @@ use crate::{
 pub struct AppendTableRequest {
     /// The table. It is created if it does not exist.
     pub table: ChainTableId,
-    /// Its chains, in order. New files use these. Existing files keep the version that they were created with.
+    /// Its chains, in order. New files use these. Existing files keep the version that they were
+    /// created with.
     pub chains: Vec<ChainId>,
 }
 
@@ -75,15 +76,15 @@ pub struct RotateChainRequest {
 /// The step that was started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotateChainReply {
-    /// The target that its node was asked to take out of service. It will return as the last one. `None` when the
-    /// serving targets are in the preferred order already.
+    /// The target that its node was asked to take out of service. It will return as the last one.
+    /// `None` when the serving targets are in the preferred order already.
     pub target: Option<TargetId>,
     /// The version of the chain at the start of the step.
     pub version: ChainVersion,
 }
 
-/// Acknowledged writes may be lost. Continues a chain without any serving target with another target than the last
-/// serving ones.
+/// Acknowledged writes may be lost. Continues a chain without any serving target with another
+/// target than the last serving ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForceLastServingRequest {
     /// The chain.
@@ -103,8 +104,8 @@ pub enum LossPolicy {
     Accept,
 }
 
-/// What may have been lost when a chain was forced to continue with another target. The manager keeps the last 1000
-/// records.
+/// What may have been lost when a chain was forced to continue with another target. The manager
+/// keeps the last 1000 records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// The chain.
@@ -113,11 +114,12 @@ pub struct Loss {
     pub version: ChainVersion,
     /// The target that the chain continued with.
     pub target: TargetId,
-    /// The chain version in which that target had stopped serving. Later acknowledged writes may be lost. `None` when
-    /// it had never served.
+    /// The chain version in which that target had stopped serving. Later acknowledged writes may be
+    /// lost. `None` when it had never served.
     pub left: Option<ChainVersion>,
     /// The targets that had all acknowledged writes and were given up, with their nodes and disks.
     pub given_up: Vec<(TargetId, NodeId, DiskIndex)>,
-    /// The versions of chain tables that contain the chain. Files with these versions may be affected.
+    /// The versions of chain tables that contain the chain. Files with these versions may be
+    /// affected.
     pub tables: Vec<(ChainTableId, ChainTableVersion)>,
 }

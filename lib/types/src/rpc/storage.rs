@@ -1,5 +1,5 @@
-//! The requests of a storage node: those of clients (update, read, query), and those of its neighbours in a chain
-//! (forward, resync).
+//! The requests of a storage node: those of clients (update, read, query), and those of its
+//! neighbours in a chain (forward, resync).
 
 use serde::{Deserialize, Serialize};
 
@@ -41,13 +41,16 @@ methods! { Storage:
     ListFiles = 11, "storage.list_files", ListFilesRequest => ListFilesReply, by META.and(ADMINS);
     /// Client to head: a page of how much a chain holds of each file.
     MeasureFiles = 12, "storage.measure_files", ListFilesRequest => MeasureFilesReply, by META.and(ADMINS).and(MOVERS);
-    /// Asks a node to send a heartbeat now, because the manager waits for one before it changes a chain (OP16).
+    /// Asks a node to send a heartbeat now, because the manager waits for one before it changes a
+    /// chain (OP16).
     ReportNow = 13, "storage.report_now", () => (), by STORAGE;
     /// Replica to successor: several small changes, each as with `ForwardUpdate` (BA7).
     ForwardAll = 14, "storage.forward_all", Vec<ForwardRequest> => ForwardAllReply, by STORAGE;
-    /// Resync: the digest of the syncing target, unless it has a pending or damaged chunk, or has changed since it was opened (S6).
+    /// Resync: the digest of the syncing target, unless it has a pending or damaged chunk, or has
+    /// changed since it was opened (S6).
     GetDigest = 15, "storage.get_digest", FinishSyncRequest => Option<ContentDigest>, by STORAGE;
-    /// Operator to a serving target: a page of its chunks. With `true`, their data is read and verified too (CK2).
+    /// Operator to a serving target: a page of its chunks. With `true`, their data is read and
+    /// verified too (CK2).
     CheckChunks = 16, "storage.check_chunks", (ListChunksRequest, bool) => CheckChunksReply, by ADMINS;
     /// Operator to a node: the targets on its disks (CK3).
     ListTargets = 17, "storage.list_targets", () => Vec<(DiskIndex, TargetId)>, by ADMINS;
@@ -141,20 +144,22 @@ pub enum Guard {
     None,
     /// The chunk has no bytes at the offset of the write or behind it. Else `NotAtEnd`.
     Unwritten,
-    /// The chunk has not changed since it had this version, and for a write it exists. With 0, it has never existed. Else `ChunkChanged`.
+    /// The chunk has not changed since it had this version, and for a write it exists. With 0, it
+    /// has never existed. Else `ChunkChanged`.
     Until(ChunkVersion),
-    /// An append: the chunk ends at the offset of the write. A missing chunk ends at 0. Else `NotAtEnd`.
+    /// An append: the chunk ends at the offset of the write. A missing chunk ends at 0. Else
+    /// `NotAtEnd`.
     AtEnd,
 }
 
 /// One result per update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateReply {
-    /// On success the update is durable and committed on every serving replica. Otherwise `Status::outcome` says
-    /// whether it may have run.
+    /// On success the update is durable and committed on every serving replica. Otherwise
+    /// `Status::outcome` says whether it may have run.
     pub results: Vec<Result<UpdateDone, Status>>,
-    /// The updates of the request that these results belong to, when the caller accepts some before the others
-    /// (protocol W13). Empty: there is a result for each update, in order.
+    /// The updates of the request that these results belong to, when the caller accepts some before
+    /// the others (protocol W13). Empty: there is a result for each update, in order.
     pub parts: Vec<u16>,
 }
 
@@ -216,8 +221,8 @@ pub struct ForwardRequest {
     pub chunk_size: u32,
     /// The version that this change makes.
     pub update_version: ChunkVersion,
-    /// The change. `None`, from a resync only: the sender has no such chunk, and the receiver drops it with all its
-    /// versions.
+    /// The change. `None`, from a resync only: the sender has no such chunk, and the receiver drops
+    /// it with all its versions.
     pub change: Option<Change>,
     /// The payload (a source buffer).
     pub payload: Option<BulkIndex>,
@@ -236,7 +241,8 @@ pub struct ForwardReply {
     pub commit_version: ChunkVersion,
     /// The chain version.
     pub chain_version: ChainVersion,
-    /// The checksum of the chunk's content. A version with different checksums is never committed (W10).
+    /// The checksum of the chunk's content. A version with different checksums is never committed
+    /// (W10).
     pub checksum: Checksum,
 }
 
@@ -285,8 +291,9 @@ pub struct ReadItem {
     pub offset: u32,
     /// The number of bytes at most.
     pub length: u32,
-    /// The destination buffer, which is filled from `destination_offset` on. A caller that accepts some results
-    /// before the others uses a destination for each range, and gets it back with the result.
+    /// The destination buffer, which is filled from `destination_offset` on. A caller that accepts
+    /// some results before the others uses a destination for each range, and gets it back with the
+    /// result.
     pub destination: BulkIndex,
     /// See `destination`.
     pub destination_offset: u32,
@@ -299,16 +306,16 @@ pub struct ReadItem {
 pub struct ReadReply {
     /// All bytes of a range have arrived when its result has.
     pub results: Vec<Result<ReadDone, Status>>,
-    /// The ranges of the request that these results belong to, when the caller accepts some before the others
-    /// (protocol D4). Empty: there is a result for each range, in order.
+    /// The ranges of the request that these results belong to, when the caller accepts some before
+    /// the others (protocol D4). Empty: there is a result for each range, in order.
     pub parts: Vec<u16>,
 }
 
 /// A range that was read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadDone {
-    /// The number of bytes sent: fewer than requested when the chunk ends before, and 0 when it does not reach the
-    /// range.
+    /// The number of bytes sent: fewer than requested when the chunk ends before, and 0 when it
+    /// does not reach the range.
     pub length: u32,
     /// The chunk's length.
     pub chunk_length: u32,
@@ -318,8 +325,8 @@ pub struct ReadDone {
     pub checksum: Checksum,
 }
 
-/// Asks the head whether it has committed what the sender has committed. The head finishes updates under way, and
-/// answers with its committed version of each chunk.
+/// Asks the head whether it has committed what the sender has committed. The head finishes updates
+/// under way, and answers with its committed version of each chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmVersionsRequest {
     /// The chain.
@@ -383,8 +390,8 @@ pub struct QueryChunksRequest {
 pub struct FoundChunk {
     /// Its index.
     pub index: u32,
-    /// The committed version, or the last one of a removed chunk. Never a pending one: that may be discarded, and
-    /// another update may get its number.
+    /// The committed version, or the last one of a removed chunk. Never a pending one: that may be
+    /// discarded, and another update may get its number.
     pub version: ChunkVersion,
     /// The length at most, whether the pending version is committed or not.
     pub length: u32,
@@ -496,8 +503,8 @@ pub struct ChannelDone {
     pub done: UpdateDone,
 }
 
-/// Tells a syncing target which updates are done. It cannot learn that from the chunks, because later updates have
-/// replaced their tags.
+/// Tells a syncing target which updates are done. It cannot learn that from the chunks, because
+/// later updates have replaced their tags.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptChannelsRequest {
     /// The chain.

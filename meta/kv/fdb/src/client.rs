@@ -42,10 +42,12 @@ impl fmt::Debug for Fdb {
 }
 
 impl Fdb {
-    /// Opens the keys with `prefix` in the cluster that a cluster file describes. Does not wait for the cluster.
+    /// Opens the keys with `prefix` in the cluster that a cluster file describes. Does not wait for
+    /// the cluster.
     ///
     /// # Errors
-    /// When the client library does not start or refuses the file; `KeyTooLarge`; `Closed` after all databases of this process were closed.
+    /// When the client library does not start or refuses the file; `KeyTooLarge`; `Closed` after
+    /// all databases of this process were closed.
     pub fn open(cluster_file: &Path, prefix: &[u8]) -> Result<Arc<Self>, KvError> {
         if prefix.len() > limits::PREFIX_BYTES_MAX {
             return Err(KvError::KeyTooLarge);
@@ -65,8 +67,8 @@ impl Fdb {
         }))
     }
 
-    /// Closes the database. Later operations fail with `Closed`. Closing the last one of the process also stops the client library, and no
-    /// database can be opened after that.
+    /// Closes the database. Later operations fail with `Closed`. Closing the last one of the
+    /// process also stops the client library, and no database can be opened after that.
     pub async fn close(&self, env: &Env) {
         if !self.is_closed.swap(true, Ordering::AcqRel) {
             env.blocking(network::leave).await;
@@ -110,7 +112,8 @@ impl Fdb {
                 suffix,
                 value,
             } => {
-                // A placeholder for the stamp, and at the end its position: four bytes, little-endian.
+                // A placeholder for the stamp, and at the end its position: four bytes,
+                // little-endian.
                 let prefix = inside(prefix);
                 let position = u32::try_from(prefix.len())
                     .unwrap_or(u32::MAX)
@@ -221,7 +224,8 @@ fn version_of(version: i64) -> Result<CommitVersion, KvError> {
     Ok(CommitVersion(number))
 }
 
-/// Converts an error by its number (apple.github.io/foundationdb/api-error-codes.html), or by its class if `KvError` has no variant for it.
+/// Converts an error by its number (apple.github.io/foundationdb/api-error-codes.html), or by its
+/// class if `KvError` has no variant for it.
 fn error(error: FdbError) -> KvError {
     let reason = || {
         format!(

@@ -1,13 +1,15 @@
-//! The only code that writes. It takes waiting transactions, checks them one after the other, writes the accepted ones
-//! as one batch, makes the result visible to new transactions, and answers the callers.
+//! The only code that writes. It takes waiting transactions, checks them one after the other,
+//! writes the accepted ones as one batch, makes the result visible to new transactions, and answers
+//! the callers.
 //!
-//! No result is visible and no caller gets an answer before the batch was passed to the operating system, or synced if
-//! the policy requires that.
+//! No result is visible and no caller gets an answer before the batch was passed to the operating
+//! system, or synced if the policy requires that.
 //!
-//! Only the owner of the lock of the `Committer` writes. Usually this is a thread of its own. While it writes a batch,
-//! the next one collects in the queue. A single transaction is written by the task that commits it (`commit_here`),
-//! because waking the thread and then the task again takes longer than the write. That task must not wait for the disk,
-//! since other tasks need its thread. So the thread does it whenever the disk is probably busy.
+//! Only the owner of the lock of the `Committer` writes. Usually this is a thread of its own. While
+//! it writes a batch, the next one collects in the queue. A single transaction is written by the
+//! task that commits it (`commit_here`), because waking the thread and then the task again takes
+//! longer than the write. That task must not wait for the disk, since other tasks need its thread.
+//! So the thread does it whenever the disk is probably busy.
 
 use std::{
     io,
@@ -48,10 +50,11 @@ pub(super) const JOBS_MAX: usize = 1024;
 const BATCH_MAX: usize = 256;
 /// A batch of this size is written before more transactions are added.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// When a transaction comes within this many times the duration of the previous batch, others will probably follow and
-/// can share its write.
+/// When a transaction comes within this many times the duration of the previous batch, others will
+/// probably follow and can share its write.
 const BUSY_FACTOR: u32 = 4;
-/// Of the batches with one transaction, only one in so many is timed. A longer time than the second value was a pause of the process.
+/// Of the batches with one transaction, only one in so many is timed. A longer time than the second
+/// value was a pause of the process.
 const MEASURE_EVERY: u64 = 16;
 const TOOK_MAX: Duration = Duration::from_millis(10);
 /// A larger transaction is left to the thread.
@@ -87,7 +90,8 @@ pub(super) fn start(
     Ok(())
 }
 
-/// Commits a transaction on this thread. Returns it when the thread of the committer has to do that.
+/// Commits a transaction on this thread. Returns it when the thread of the committer has to do
+/// that.
 pub(super) fn commit_here(shared: &OpenStore, job: Job) -> Option<Job> {
     let may_wait = shared.config.sync == SyncPolicy::Always
         || job.request.writes.bytes() > SINGLE_BYTES_MAX
@@ -109,7 +113,8 @@ pub(super) fn commit_here(shared: &OpenStore, job: Job) -> Option<Job> {
     None
 }
 
-/// Counts background work for which a write to the journal may have to wait: syncs and the sealing of memtables.
+/// Counts background work for which a write to the journal may have to wait: syncs and the sealing
+/// of memtables.
 #[derive(Default)]
 pub(super) struct DiskWork(AtomicUsize);
 
@@ -194,7 +199,8 @@ impl Committer {
         }
     }
 
-    /// Takes transactions from `jobs` for one batch, and answers those that are refused. `None` when none was accepted.
+    /// Takes transactions from `jobs` for one batch, and answers those that are refused. `None`
+    /// when none was accepted.
     fn judge(
         &mut self,
         shared: &OpenStore,
@@ -272,7 +278,8 @@ impl Committer {
             snapshot: shared.engine.snapshot(),
             version: self.version,
         });
-        // The old view is dropped after the lock was released, because freeing a snapshot can take a while.
+        // The old view is dropped after the lock was released, because freeing a snapshot can take
+        // a while.
         let old = std::mem::replace(&mut *shared.view.lock(), view);
         shared.sync.committed(self.version, durability);
         if shared.config.sync != SyncPolicy::Chains {

@@ -1,8 +1,9 @@
-//! The interface to fjall: reads of a snapshot, batches, and syncs of the journal. Only this file and `trees` call
-//! fjall.
+//! The interface to fjall: reads of a snapshot, batches, and syncs of the journal. Only this file
+//! and `trees` call fjall.
 //!
-//! The keys of users are stored unchanged in two trees (`trees`). The store's own keys start with 0xFF, which is not
-//! allowed in keys of users. The version of the last commit is part of every batch, so it always matches the data.
+//! The keys of users are stored unchanged in two trees (`trees`). The store's own keys start with
+//! 0xFF, which is not allowed in keys of users. The version of the last commit is part of every
+//! batch, so it always matches the data.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -23,7 +24,8 @@ use crate::{
     transaction::{CommitVersion, RangeOptions, RangePage},
 };
 
-/// The size of a file. fjall's own choice of 64 MiB makes merges that need more than `space` keeps free.
+/// The size of a file. fjall's own choice of 64 MiB makes merges that need more than `space` keeps
+/// free.
 const TABLE_BYTES: u64 = 16 << 20;
 /// The limit for the journals of memtables that are not on disk yet. fjall's minimum is 64 MiB.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
@@ -59,9 +61,9 @@ impl Engine {
             .worker_threads(config.worker_threads.max(1))
             .max_journaling_size(JOURNAL_BYTES_MAX)
             .open()?;
-        // One entry per level. Without partitioning, a lookup that misses the cache reads and hashes the filter of a
-        // whole table. The first three levels hold at most 0.7 GB. Their filters and indexes stay in memory, which
-        // takes 2 % of that.
+        // One entry per level. Without partitioning, a lookup that misses the cache reads and
+        // hashes the filter of a whole table. The first three levels hold at most 0.7 GB. Their
+        // filters and indexes stay in memory, which takes 2 % of that.
         let partitioned = || PartitioningPolicy::new([false, false, false, true]);
         let in_memory = || PinningPolicy::new([true, true, true, false]);
         let options = || {
@@ -143,8 +145,8 @@ impl Engine {
         Ok((page, None))
     }
 
-    /// Writes `changes` as one batch. After an error the engine accepts no more writes. Whether this batch was written
-    /// is only known after the store was opened again.
+    /// Writes `changes` as one batch. After an error the engine accepts no more writes. Whether
+    /// this batch was written is only known after the store was opened again.
     pub(super) fn write(
         &self,
         changes: &Changes,
@@ -194,10 +196,12 @@ impl Engine {
         self.trees.rotate()
     }
 
-    /// Makes everything written so far durable. `written` is the version of a batch whose write has returned.
+    /// Makes everything written so far durable. `written` is the version of a batch whose write has
+    /// returned.
     pub(super) fn sync(&self, written: CommitVersion) -> Result<(), fjall::Error> {
         self.journal.sync()?;
-        // This writes nothing. It returns an error that fjall has met in the background, which our own sync would miss.
+        // This writes nothing. It returns an error that fjall has met in the background, which our
+        // own sync would miss.
         self.database.persist(PersistMode::Buffer)?;
         self.versions.synced(written.0);
         Ok(())
@@ -296,7 +300,8 @@ mod tests {
             .collect()
     }
 
-    /// Only merged tables have partitioned filters and indexes. With less data this test would not read any of them.
+    /// Only merged tables have partitioned filters and indexes. With less data this test would not
+    /// read any of them.
     #[test]
     fn partitioned_filters_and_indexes_find_exactly_the_stored_keys() {
         const KEYS: u32 = 100_000;

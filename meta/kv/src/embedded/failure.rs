@@ -1,4 +1,5 @@
-//! Remembers the first failure of a write or sync. From then on the store refuses all operations and gives that reason.
+//! Remembers the first failure of a write or sync. From then on the store refuses all operations
+//! and gives that reason.
 
 use std::sync::OnceLock;
 

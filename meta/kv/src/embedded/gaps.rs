@@ -1,10 +1,12 @@
 //! Ranges that are known to have no keys, so that range reads can skip them.
 //!
-//! The tree keeps a tombstone for each removed key until a compaction reaches its last level, and a range read has to step over all of them.
-//! A reader that takes the first keys of a queue and removes them would therefore need quadratic time.
+//! The tree keeps a tombstone for each removed key until a compaction reaches its last level, and a
+//! range read has to step over all of them. A reader that takes the first keys of a queue and
+//! removes them would therefore need quadratic time.
 //!
-//! Invariant: a gap has no key in any version from its own up to the last one. So the committer has to `cut` each new key out before it
-//! publishes a version, and only the owner of the committer may `add` a gap.
+//! Invariant: a gap has no key in any version from its own up to the last one. So the committer has
+//! to `cut` each new key out before it publishes a version, and only the owner of the committer may
+//! `add` a gap.
 
 use std::{
     collections::BTreeMap,

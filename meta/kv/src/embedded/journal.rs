@@ -1,11 +1,13 @@
 //! Syncs fjall's journal without holding fjall's lock.
 //!
-//! `Database::persist` holds that lock during fdatasync, which blocks all commits. On a disk that also stores file
-//! data, this would be most of the time. So we open the newest journal file ourselves: fdatasync on any descriptor
-//! makes all data of the file durable and reports its write errors.
+//! `Database::persist` holds that lock during fdatasync, which blocks all commits. On a disk that
+//! also stores file data, this would be most of the time. So we open the newest journal file
+//! ourselves: fdatasync on any descriptor makes all data of the file durable and reports its write
+//! errors.
 //!
-//! Syncing only the newest journal is enough, because fjall syncs a journal before it creates the next one, both under
-//! its lock (fjall 3.1.13, `journal/writer.rs`, `rotate`). This must be checked again when fjall is updated.
+//! Syncing only the newest journal is enough, because fjall syncs a journal before it creates the
+//! next one, both under its lock (fjall 3.1.13, `journal/writer.rs`, `rotate`). This must be
+//! checked again when fjall is updated.
 
 use std::{
     fs::{self, File},

@@ -1,7 +1,7 @@
 //! Opens the store: the directory, the engine in it, and the version of the next commit.
 //!
-//! fjall cannot open a database whose creation was interrupted. So a new engine is created under a temporary name and
-//! renamed when it is complete. An incomplete one is removed and created again.
+//! fjall cannot open a database whose creation was interrupted. So a new engine is created under a
+//! temporary name and renamed when it is complete. An incomplete one is removed and created again.
 
 use std::{
     fs::{self, File},
@@ -40,8 +40,9 @@ const FORMAT_VERSION: u32 = 2;
 const ENGINE_DIR: &str = "engine";
 const NEW_ENGINE_DIR: &str = "engine.new";
 
-/// The next commit after opening skips this many versions, more than a store commits between two syncs. After a loss of
-/// power, commits that were visible may be gone, and their versions must not be used again.
+/// The next commit after opening skips this many versions, more than a store commits between two
+/// syncs. After a loss of power, commits that were visible may be gone, and their versions must not
+/// be used again.
 const VERSION_GAP: u64 = 1 << 24;
 
 /// Why a store could not be opened.

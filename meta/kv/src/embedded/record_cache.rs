@@ -1,11 +1,13 @@
-//! A cache of recently used records. A lookup in the tree reads its memtables, the filters of several files and a
-//! block. A lookup here reads one entry of an index and the record.
+//! A cache of recently used records. A lookup in the tree reads its memtables, the filters of
+//! several files and a block. A lookup here reads one entry of an index and the record.
 //!
-//! Records are stored one after the other in a ring buffer, where new records overwrite the oldest ones, even if those
-//! are read often. A record that is read again after that is added again. The index consists of buckets. A bucket has
-//! the version of the store that last changed one of its keys, and the positions of its records. Its content is valid
-//! for all versions since that one, because the committer updates the cache before the new version can be read. So a
-//! reader at an earlier version finds nothing here, and a record that such a reader has found in the tree is not added.
+//! Records are stored one after the other in a ring buffer, where new records overwrite the oldest
+//! ones, even if those are read often. A record that is read again after that is added again. The
+//! index consists of buckets. A bucket has the version of the store that last changed one of its
+//! keys, and the positions of its records. Its content is valid for all versions since that one,
+//! because the committer updates the cache before the new version can be read. So a reader at an
+//! earlier version finds nothing here, and a record that such a reader has found in the tree is not
+//! added.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -18,15 +20,15 @@ use crate::transaction::CommitVersion;
 const SHARDS: usize = 64;
 /// With this number, a bucket is as large as a cache line.
 const BUCKET_RECORDS: usize = 7;
-/// The index is sized for records of this many bytes. With shorter records the index is full before the ring buffer;
-/// with longer ones half of the index is unused.
+/// The index is sized for records of this many bytes. With shorter records the index is full before
+/// the ring buffer; with longer ones half of the index is unused.
 const RECORD_BYTES: usize = 64;
 /// Longer records are not cached.
 const RECORD_BYTES_MAX: usize = 1000;
 /// The lengths of key and value, each as u16, precede them.
 const HEADER: usize = 4;
-/// A slot of a bucket has the position of a record in the ring buffer, and from this bit on a part of the hash of its
-/// key.
+/// A slot of a bucket has the position of a record in the ring buffer, and from this bit on a part
+/// of the hash of its key.
 const TAG_SHIFT: u32 = 56;
 
 pub(super) struct RecordCache {
@@ -37,13 +39,13 @@ pub(super) struct RecordCache {
 struct Shard {
     buckets: Vec<Bucket>,
     ring: Vec<u8>,
-    /// The position of the next record. Positions only increase, and start at the length of the ring buffer, so that 0
-    /// means none. At 1 GB/s, a shard needs some years for 2^56 bytes.
+    /// The position of the next record. Positions only increase, and start at the length of the
+    /// ring buffer, so that 0 means none. At 1 GB/s, a shard needs some years for 2^56 bytes.
     end: u64,
 }
 
-/// The version of the last change, followed by the slots. A plain array, so that the operating system allocates memory
-/// only when it is used.
+/// The version of the last change, followed by the slots. A plain array, so that the operating
+/// system allocates memory only when it is used.
 type Bucket = [u64; 1 + BUCKET_RECORDS];
 
 impl RecordCache {
@@ -155,8 +157,8 @@ impl Shard {
         let known = self.find(bucket, hash, key);
         let known = known.map(|(slot, old)| (slot, old.len()));
         let (slot, position) = match known {
-            // The value is replaced in its position, so that frequently changing records, like the times of a
-            // directory, do not fill the ring buffer.
+            // The value is replaced in its position, so that frequently changing records, like the
+            // times of a directory, do not fill the ring buffer.
             Some((slot, length)) if length == value.len() => {
                 (slot, position(self.buckets[bucket][slot]))
             }
@@ -224,7 +226,8 @@ mod tests {
             let key = env.random_below(KEYS) as usize;
             if env.random_below(8) == 0 {
                 let version = history.len() as u64;
-                // The new value has the same length as before, is longer, is too long for the cache, or is removed.
+                // The new value has the same length as before, is longer, is too long for the
+                // cache, or is removed.
                 let value = match env.random_below(8) {
                     0 => None,
                     1 => Some(vec![version as u8; 1001]),

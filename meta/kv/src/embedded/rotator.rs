@@ -1,10 +1,12 @@
-//! Seals the memtables when they have reached their size, so that fjall's workers write them to disk.
+//! Seals the memtables when they have reached their size, so that fjall's workers write them to
+//! disk.
 //!
-//! fjall can do this itself, but then it sends a message to its workers for every batch, through a queue of 1,000
-//! entries that the workers use as well. While all workers are busy the queue fills up, and they wait for each other
-//! forever. (We saw this with fjall 3.1.13 and one worker: the memtable grew without bound.) So we configure fjall
-//! without a limit and seal the memtables here. That takes 10 ms or more. Commits wait only for a small part of it,
-//! because it runs in a task of its own.
+//! fjall can do this itself, but then it sends a message to its workers for every batch, through a
+//! queue of 1,000 entries that the workers use as well. While all workers are busy the queue fills
+//! up, and they wait for each other forever. (We saw this with fjall 3.1.13 and one worker: the
+//! memtable grew without bound.) So we configure fjall without a limit and seal the memtables here.
+//! That takes 10 ms or more. Commits wait only for a small part of it, because it runs in a task of
+//! its own.
 
 use std::sync::{
     Arc,
@@ -19,7 +21,8 @@ use super::{
     trees::MEMTABLE_BYTES,
 };
 
-/// At this many times its size, the committer seals the memtable itself, because the task cannot keep up.
+/// At this many times its size, the committer seals the memtable itself, because the task cannot
+/// keep up.
 const OVERSIZE: u64 = 2;
 
 #[derive(Default)]

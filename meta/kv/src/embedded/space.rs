@@ -1,4 +1,5 @@
-//! Keeps some space on the device free, so that the engine does not run out of space during a write.
+//! Keeps some space on the device free, so that the engine does not run out of space during a
+//! write.
 
 use std::{
     fs::File,
@@ -16,8 +17,8 @@ const RESERVE_BYTES_MAX: u64 = 256 << 20;
 const RESERVE_BYTES_MIN: u64 = 128 << 20;
 /// or a quarter of a small device.
 const SMALL_DEVICE_PARTS: u64 = 4;
-/// Transactions that remove data can use three quarters of the reserve, because removing data is the only way to free
-/// space on a full device.
+/// Transactions that remove data can use three quarters of the reserve, because removing data is
+/// the only way to free space on a full device.
 const REMOVAL_PARTS: u64 = 4;
 
 pub(super) struct Space {
@@ -54,7 +55,8 @@ impl Space {
                 reserve_bytes: self.reserve(status.f_blocks.saturating_mul(status.f_frsize)),
             },
             Err(error) => {
-                // This is not a reason to refuse commits. If the device is full, the write itself will fail.
+                // This is not a reason to refuse commits. If the device is full, the write itself
+                // will fail.
                 tracing::warn!(%error, dir = %self.path.display(), "cannot ask for free space");
                 FreeSpace {
                     free_bytes: u64::MAX,

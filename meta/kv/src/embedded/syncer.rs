@@ -1,8 +1,8 @@
 //! Syncs the journal of a cache: within an interval after a commit, or at once when a caller waits.
 //!
-//! Three versions describe the state: `synced` <= `committed`, and a caller waits while `wanted` > `synced`. One
-//! fdatasync covers all commits before its start, for all waiting callers. The task sleeps while there is nothing to
-//! sync.
+//! Three versions describe the state: `synced` <= `committed`, and a caller waits while `wanted` >
+//! `synced`. One fdatasync covers all commits before its start, for all waiting callers. The task
+//! sleeps while there is nothing to sync.
 
 use std::sync::{
     Arc,
@@ -43,7 +43,8 @@ impl SyncState {
         }
     }
 
-    /// The committer has written all commits up to `version`. It calls this before it answers the callers.
+    /// The committer has written all commits up to `version`. It calls this before it answers the
+    /// callers.
     pub(super) fn committed(&self, version: CommitVersion, durability: Durability) {
         self.committed.store(version.0, SeqCst);
         match durability {

@@ -1,8 +1,9 @@
-//! Chooses the log-structured merge tree for a key: one tree has long-lived records, the other those that are removed
-//! soon (`EmbeddedConfig::short_lived`).
+//! Chooses the log-structured merge tree for a key: one tree has long-lived records, the other
+//! those that are removed soon (`EmbeddedConfig::short_lived`).
 //!
-//! A tree keeps markers for removed records until it merges them away, and a range read has to skip all of them. With a
-//! tree of their own, short-lived records do not slow down reads and merges of the others.
+//! A tree keeps markers for removed records until it merges them away, and a range read has to skip
+//! all of them. With a tree of their own, short-lived records do not slow down reads and merges of
+//! the others.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode
 
 use crate::key::KeyRange;
 
-/// The size at which the tables in memory are sealed (see `rotator`). Under load, some more wait to be written to disk.
+/// The size at which the tables in memory are sealed (see `rotator`). Under load, some more wait to
+/// be written to disk.
 pub(super) const MEMTABLE_BYTES: u64 = 8 << 20;
 /// Records moved in one batch.
 const MOVE_MAX: usize = 10_000;
@@ -78,7 +80,8 @@ impl Trees {
         bytes(&self.long_lived) + bytes(&self.short_lived)
     }
 
-    /// Whether a memtable or the merges are behind: the next write may then have to wait, or to seal the memtables.
+    /// Whether a memtable or the merges are behind: the next write may then have to wait, or to
+    /// seal the memtables.
     pub(super) fn has_backlog(&self) -> bool {
         let is_behind = |tree: &Keyspace| {
             tree.tree.sealed_memtable_count() >= 2 || tree.tree.l0_run_count() >= 18
@@ -88,9 +91,9 @@ impl Trees {
             || self.memtable_bytes() >= MEMTABLE_BYTES * 3 / 2
     }
 
-    /// Waits while fjall's workers are far behind. Must be called before each batch. `commit` of fjall also waits, at 4
-    /// sealed memtables or 30 runs, but forever if the workers have died. This function waits earlier, so that it does
-    /// not come to that.
+    /// Waits while fjall's workers are far behind. Must be called before each batch. `commit` of
+    /// fjall also waits, at 4 sealed memtables or 30 runs, but forever if the workers have died.
+    /// This function waits earlier, so that it does not come to that.
     pub(super) fn wait_for_workers(&self, database: &Database) -> Result<(), fjall::Error> {
         let is_behind = |tree: &Keyspace| {
             tree.tree.sealed_memtable_count() >= 3 || tree.tree.l0_run_count() >= 25
@@ -110,8 +113,8 @@ impl Trees {
         Ok(())
     }
 
-    /// Moves records to the tree for short-lived ones that a process with fewer ranges has written to
-    /// the other tree.
+    /// Moves records to the tree for short-lived ones that a process with fewer ranges has written
+    /// to the other tree.
     fn move_records(&self, database: &Database) -> Result<(), fjall::Error> {
         for range in &self.short_lived_ranges {
             let mut rest = range.clone();

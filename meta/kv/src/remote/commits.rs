@@ -1,7 +1,8 @@
 //! The transactions of a round share one commit (protocol RO2).
 //!
-//! They have read the same version. So one commit with all their reads and writes has the effect of their commits in the order of their
-//! arrival, **unless one has read what an earlier one writes.** That one conflicts.
+//! They have read the same version. So one commit with all their reads and writes has the effect of
+//! their commits in the order of their arrival, **unless one has read what an earlier one writes.**
+//! That one conflicts.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Transactions that begin together share one snapshot, and read each key once (protocol RO1).
 //!
-//! Invariant: **the version of a round is requested after its last member has joined.** So each transaction sees all commits that were
-//! acknowledged before it began.
+//! Invariant: **the version of a round is requested after its last member has joined.** So each
+//! transaction sees all commits that were acknowledged before it began.
 
 use std::{
     collections::BTreeMap,
@@ -35,12 +35,13 @@ use crate::{
 
 /// The most transactions of a round.
 const MEMBERS_MAX: usize = 256;
-/// While a round is under way, the next one begins this long after it for each server, so that no key is read more than 10,000 times a
-/// second.
+/// While a round is under way, the next one begins this long after it for each server, so that no
+/// key is read more than 10,000 times a second.
 const GAP_PER_SERVER: Duration = Duration::from_micros(100);
 /// Fewer servers use the gap of so many.
 const SERVERS_MIN: usize = 10;
-/// The most read versions that are requested at a time. When the database throttles, further rounds grow instead of filling its queue.
+/// The most read versions that are requested at a time. When the database throttles, further rounds
+/// grow instead of filling its queue.
 const REQUESTS_MAX: usize = 4;
 /// After a batch that has taken less than this, the next one is twice as large.
 const FAST_BATCH: Duration = Duration::from_secs(1);
@@ -252,7 +253,8 @@ impl Snapshot for RoundMember {
     }
 }
 
-/// Closes the round with this number, and gets its version. `before` is when the version of a round was requested that is still in use.
+/// Closes the round with this number, and gets its version. `before` is when the version of a round
+/// was requested that is still in use.
 async fn request_version(
     lane: Arc<Lane>,
     number: u64,
@@ -284,7 +286,8 @@ async fn request_version(
     Ok((version, arrived))
 }
 
-/// Reads until a page is as full as those of the other stores. FoundationDB ends its pages after 80 KB, and at each border of a shard.
+/// Reads until a page is as full as those of the other stores. FoundationDB ends its pages after
+/// 80 KB, and at each border of a shard.
 async fn fill_page(
     lane: Arc<Lane>,
     version: Arc<dyn ReadVersion>,

@@ -1,7 +1,9 @@
-//! A database in memory that takes as long as FoundationDB does, for simulations and tests. On request, it also throttles, ends pages early,
-//! is late, hides the results of commits, and is away.
+//! A database in memory that takes as long as FoundationDB does, for simulations and tests. On
+//! request, it also throttles, ends pages early, is late, hides the results of commits, and is
+//! away.
 //!
-//! Timers have a resolution of 1 ms. For shorter delays, use an `Env` whose clock is slow (`Env::with_drift`).
+//! Timers have a resolution of 1 ms. For shorter delays, use an `Env` whose clock is slow
+//! (`Env::with_drift`).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -37,10 +39,11 @@ pub struct Behaviour {
     pub commit: Duration,
     /// Each of these takes up to this much longer, at random.
     pub jitter: Duration,
-    /// So many of 1,000 requests and answers are late, by up to half a second. Commits wait for disks, so three times as many of
-    /// their answers are.
+    /// So many of 1,000 requests and answers are late, by up to half a second. Commits wait for
+    /// disks, so three times as many of their answers are.
     pub late: u64,
-    /// So many of 1,000 commits get an unknown result at once, because the connection breaks for up to half a second. They arrive up to 4 s later.
+    /// So many of 1,000 commits get an unknown result at once, because the connection breaks for up
+    /// to half a second. They arrive up to 4 s later.
     pub unknown: u64,
     /// For how long a read or write occupies its key.
     pub key: Duration,
@@ -138,7 +141,8 @@ impl SimulatedDb {
         change(&mut self.cluster.state.lock().behaviour);
     }
 
-    /// Holds back the requests and answers of this connection for a while. A commit that was sent can take effect after that.
+    /// Holds back the requests and answers of this connection for a while. A commit that was sent
+    /// can take effect after that.
     pub fn cut_for(&self, duration: Duration) {
         let until = &mut *self.away_until.lock();
         *until = (*until).max(self.cluster.env.now() + duration);

@@ -1,4 +1,5 @@
-//! Checks with two concurrent transactions: which of them must conflict, and which must both commit.
+//! Checks with two concurrent transactions: which of them must conflict, and which must both
+//! commit.
 
 use std::{sync::Arc, time::Duration};
 

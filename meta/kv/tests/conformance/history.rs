@@ -1,5 +1,6 @@
-//! Runs random transactions in several tasks, and then replays the committed ones one after the other in the order of
-//! their versionstamps. Every read must return in the replay what it returned originally.
+//! Runs random transactions in several tasks, and then replays the committed ones one after the
+//! other in the order of their versionstamps. Every read must return in the replay what it returned
+//! originally.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -147,7 +148,8 @@ async fn attempt(env: &Env, kv: &Arc<dyn Kv>, options: HistoryOptions, id: u64) 
             committed: Some(false),
         };
     }
-    // Transactions that share a commit have one versionstamp, and take effect in the order in which they have asked for the commit.
+    // Transactions that share a commit have one versionstamp, and take effect in the order in which
+    // they have asked for the commit.
     static ASKED: Mutex<u64> = Mutex::new(0);
     let (committing, done) = {
         let mut asked = ASKED.lock();
@@ -251,7 +253,8 @@ fn replay(model: &mut BTreeMap<Bytes, Bytes>, step: &Step, id: u64) {
     }
 }
 
-/// What `atomic_add` stores: a number of 8 bytes, little-endian. The old value is extended with zeros or cut to 8 bytes.
+/// What `atomic_add` stores: a number of 8 bytes, little-endian. The old value is extended with
+/// zeros or cut to 8 bytes.
 fn sum(old: &[u8], delta: i64) -> Bytes {
     let mut number = [0; 8];
     for (to, from) in number.iter_mut().zip(old) {

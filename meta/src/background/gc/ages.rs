@@ -1,7 +1,8 @@
 //! The age of garbage, also after the clock was set back (protocol AU20).
 //!
-//! An entry has the time of the clock that queued it. If this time lies in the future, the entry would wait until then,
-//! perhaps for years. So its age is counted from when the collector first saw it.
+//! An entry has the time of the clock that queued it. If this time lies in the future, the entry
+//! would wait until then, perhaps for years. So its age is counted from when the collector first
+//! saw it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +13,8 @@ use common::{
 
 use crate::store::garbage::Entry;
 
-/// How long after its grace period an entry is remembered. If it is still in the queue then, it waits once more.
+/// How long after its grace period an entry is remembered. If it is still in the queue then, it
+/// waits once more.
 const REMEMBERED: Duration = Duration::from_secs(120);
 
 /// When the entries with a time in the future were first seen.

@@ -1,6 +1,8 @@
-//! Rewrites the layers of files on the tables of their filesets: as one coded layer, or with replicas again (protocol EC11).
+//! Rewrites the layers of files on the tables of their filesets: as one coded layer, or with
+//! replicas again (protocol EC11).
 //!
-//! This server plans, and swaps the new layer in. The bytes pass through the movers if there are any.
+//! This server plans, and swaps the new layer in. The bytes pass through the movers if there are
+//! any.
 
 use std::collections::BTreeSet;
 
@@ -241,8 +243,9 @@ impl Keeper {
         Ok(Some(found))
     }
 
-    /// Writes a coded layer. It is complete only when a listing after the last write has found all shards: a member may have lost
-    /// power, or may have been rebuilt before the others had their shards (protocol RW3).
+    /// Writes a coded layer. It is complete only when a listing after the last write has found all
+    /// shards: a member may have lost power, or may have been rebuilt before the others had their
+    /// shards (protocol RW3).
     pub(super) async fn encode(
         &self,
         pace: &mut Pace<'_>,

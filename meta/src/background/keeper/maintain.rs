@@ -28,7 +28,8 @@ use crate::{
     },
 };
 
-/// Above this percentage of a disk, the trash loses a tenth of its data each time that it is looked at.
+/// Above this percentage of a disk, the trash loses a tenth of its data each time that it is looked
+/// at.
 const DISK_PERCENT_MAX: u64 = 90;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -212,7 +213,8 @@ impl Keeper {
     }
 }
 
-/// Removes entries whose time is over, and older ones while the trash has more than `bytes_max`. Returns whether there may be more.
+/// Removes entries whose time is over, and older ones while the trash has more than `bytes_max`.
+/// Returns whether there may be more.
 async fn expire(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -238,7 +240,8 @@ async fn expire(
     Ok(entries.len() == limit)
 }
 
-/// Takes the snapshot of the present period if it is missing, and removes at most one old one. Returns whether there are more to remove.
+/// Takes the snapshot of the present period if it is missing, and removes at most one old one.
+/// Returns whether there are more to remove.
 async fn keep_period(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -1,6 +1,7 @@
 //! Rewrites neighbouring layers of a file as one, while programs go on (protocol RW1 to RW4).
 //!
-//! The new layer has a reference of its own until a transaction swaps it in. If this server stops, `watch` removes that reference.
+//! The new layer has a reference of its own until a transaction swaps it in. If this server stops,
+//! `watch` removes that reference.
 
 use std::{
     ops::Range,
@@ -113,7 +114,8 @@ impl Keeper {
         }
     }
 
-    /// Carries out a plan, or only freezes the file if the plan needs its top. So the caller has to look at the file again.
+    /// Carries out a plan, or only freezes the file if the plan needs its top. So the caller has to
+    /// look at the file again.
     pub(super) async fn rewrite(
         &self,
         file: &Inode,
@@ -241,7 +243,8 @@ impl Keeper {
             None => self.copy(&mut pace, run).await,
         };
         if written.is_err() {
-            // Otherwise the attempts at a full disk would fill it again before the first one is collected.
+            // Otherwise the attempts at a full disk would fill it again before the first one is
+            // collected.
             let layout = new.layout.clone();
             namespace
                 .run_own(self.deadline(), move |txn, ctx| {
@@ -285,7 +288,8 @@ impl Keeper {
                 alive_ns: ctx.now_ns,
             };
             Box::pin(async move {
-                // The first one reads too. Else an attempt whose commit arrives late could bring the reference back after the swap.
+                // The first one reads too. Else an attempt whose commit arrives late could bring
+                // the reference back after the swap.
                 let is_held = references::merging(txn, file, layer).await?.is_some();
                 if is_new {
                     tasks::add(
@@ -388,7 +392,8 @@ impl Held {
     }
 }
 
-/// Lets `new` stand for `old` in those of these records that still have these layers. No snapshot shows the difference, so nothing is saved.
+/// Lets `new` stand for `old` in those of these records that still have these layers. No snapshot
+/// shows the difference, so nothing is saved.
 async fn swap(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

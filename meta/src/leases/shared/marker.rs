@@ -1,4 +1,5 @@
-//! Writes and clears marks (protocol MS2, MS6 and MS8). One task does this for all marks of this server, so they change in order.
+//! Writes and clears marks (protocol MS2, MS6 and MS8). One task does this for all marks of this
+//! server, so they change in order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -173,7 +174,8 @@ impl Worker for Marker {
     }
 }
 
-/// The background worker that cleans up after servers whose records are gone: it removes their marks, and adopts their clients.
+/// The background worker that cleans up after servers whose records are gone: it removes their
+/// marks, and adopts their clients.
 pub(crate) struct MarkSweeper {
     leases: Arc<LeaseServer>,
     peers: Arc<Peers>,

@@ -5,11 +5,13 @@
 //! | live, but has stood still for `SILENT`, or its server has not answered pings for as long | retires it |
 //! | retired, and its last renewal was first seen `REMOVAL` ago | removes it |
 //!
-//! **When a record is removed, all terms of its server are over.** A server grants terms only for `VALID` after it began a renewal that has
-//! succeeded, and a retired one cannot renew. It begins again as a new process.
+//! **When a record is removed, all terms of its server are over.** A server grants terms only for
+//! `VALID` after it began a renewal that has succeeded, and a retired one cannot renew. It begins
+//! again as a new process.
 //!
-//! A server that was retired although it renewed in time could not be reached. If it began again at once, its clients would stay, it would mark
-//! their units again, and the change that has waited for it would wait again. So it first stands by, and its clients turn to other servers.
+//! A server that was retired although it renewed in time could not be reached. If it began again at
+//! once, its clients would stay, it would mark their units again, and the change that has waited
+//! for it would wait again. So it first stands by, and its clients turn to other servers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -41,11 +43,13 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The time limit for this, and for a ping.
 const LIMIT: Duration = Duration::from_secs(1);
-/// A server is retired after so many intervals without a renewal or an answer. They are counted, because this server may be suspended too.
+/// A server is retired after so many intervals without a renewal or an answer. They are counted,
+/// because this server may be suspended too.
 const SILENT: u32 = 6;
 /// The last term of a server is over this long after its last renewal.
 const REMOVAL: Duration = VALID.saturating_add(TERM).saturating_add(MARGIN);
-/// A server that could not be reached stands by for at least this long. By then, its record is gone, and the changes that waited are made.
+/// A server that could not be reached stands by for at least this long. By then, its record is
+/// gone, and the changes that waited are made.
 const APART: Duration = Duration::from_secs(5);
 const _: () = assert!(exceeds(APART, &[REMOVAL, INTERVAL]));
 const APART_REASON: &str = "this metadata server stands by, because it and another one cannot reach each other at their advertised addresses";
@@ -91,7 +95,8 @@ impl Roster {
         }
     }
 
-    /// Stores the record of a new process. Each id is tried once, because a record that may have been removed must never come back.
+    /// Stores the record of a new process. Each id is tried once, because a record that may have
+    /// been removed must never come back.
     async fn register(&self) -> Result<(), MetaError> {
         let (id, begun) = (self.leases.new_process(), self.peers.env.now());
         let mut txn = self.peers.kv.begin_urgent();
@@ -152,8 +157,8 @@ impl Roster {
             .collect_tree()
     }
 
-    /// Whether this server goes on standing by. After `APART`, it does so while it reaches some live servers and not all. If it reaches none,
-    /// the clients may not reach them either.
+    /// Whether this server goes on standing by. After `APART`, it does so while it reaches some
+    /// live servers and not all. If it reaches none, the clients may not reach them either.
     async fn stays_apart(&self) -> Result<bool, MetaError> {
         let (peers, before) = (&self.peers, self.known_processes());
         let Some(until) = peers.known.lock().apart_until else {
@@ -177,7 +182,8 @@ impl Roster {
         Ok(stays)
     }
 
-    /// Takes the records of the others. `before` are the processes that were known before these were read.
+    /// Takes the records of the others. `before` are the processes that were known before these
+    /// were read.
     fn take(&self, all: Vec<(ProcessId, Process)>, mut before: BTreeSet<ProcessId>) {
         let (peers, now) = (&self.peers, self.peers.env.now());
         peers
@@ -323,7 +329,8 @@ impl Peers {
         failure.is_none_or(|status| status.code == StatusCode::Overloaded)
     }
 
-    /// Retires this server, which is about to end. `has_ended` says that all its clients have given up their leases.
+    /// Retires this server, which is about to end. `has_ended` says that all its clients have given
+    /// up their leases.
     pub(crate) async fn leave(
         &self,
         own: ProcessId,

@@ -1,7 +1,7 @@
 //! What a transaction does for the clients of other servers (protocol MS3, MS4 and MS9).
 //!
-//! It reads the marks of a unit together with the unit's first key, and the sessions of a file together with its inode. So neither costs a
-//! round trip.
+//! It reads the marks of a unit together with the unit's first key, and the sessions of a file
+//! together with its inode. So neither costs a round trip.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,8 @@ use crate::{
     },
 };
 
-/// If so many neighbouring files are read together, one read shows whether any of them has a session.
+/// If so many neighbouring files are read together, one read shows whether any of them has a
+/// session.
 const NEIGHBOURS_MIN: usize = 4;
 /// With more facts for one server, it is told that all names of their directories change.
 const FACTS_MAX: usize = 1024;
@@ -41,7 +42,8 @@ pub(super) type Tells = Vec<(ProcessId, Vec<Fact>)>;
 /// What a transaction knows of the writers of the files that it has read.
 #[derive(Debug, Default)]
 pub(super) struct Elsewhere {
-    /// The inodes whose sessions need not be read: directories, and neighbourhoods without sessions.
+    /// The inodes whose sessions need not be read: directories, and neighbourhoods without
+    /// sessions.
     quiet: Arc<BTreeSet<InodeId>>,
     /// The inodes that were read, each with whether other clients have it open for writing.
     read: BTreeMap<InodeId, bool>,
@@ -225,7 +227,8 @@ impl LeasedTransaction {
         }
     }
 
-    /// Reads the marks of the units that change, for conflict, and marks a new directory. Returns the servers to tell.
+    /// Reads the marks of the units that change, for conflict, and marks a new directory. Returns
+    /// the servers to tell.
     pub(super) async fn prepare(&mut self, facts: &[Fact]) -> Result<Tells, KvError> {
         let leases = self.scope.leases.clone();
         let (own, env) = (leases.process(), &leases.env);
@@ -284,8 +287,8 @@ impl LeasedTransaction {
         Ok(tells.into_iter().collect())
     }
 
-    /// Prepares the write lease of an existing file that the author opens. Changes of other clients that have not seen the new session
-    /// conflict. Later ones see it, and ask for the lease.
+    /// Prepares the write lease of an existing file that the author opens. Changes of other clients
+    /// that have not seen the new session conflict. Later ones see it, and ask for the lease.
     async fn claim_opened(&mut self, own: Option<ProcessId>) -> Result<(), KvError> {
         let (mut is_alone, env) = (false, self.scope.leases.env.clone());
         for inode in std::mem::take(&mut self.opened) {
@@ -311,8 +314,8 @@ impl LeasedTransaction {
     }
 }
 
-/// Asks the server that answers for a writer. `None` if the writer has left it. `begun` is this server's count of ended leases from before
-/// the transaction.
+/// Asks the server that answers for a writer. `None` if the writer has left it. `begun` is this
+/// server's count of ended leases from before the transaction.
 async fn recall(
     scope: &Scope,
     home: Home,

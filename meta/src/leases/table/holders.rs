@@ -15,12 +15,14 @@ use types::{
 use super::{Notified, Table, Term};
 use crate::leases::{recent::Ticket, writers::TermId};
 
-/// After so many notices about single facts of a lease, the next one ends the whole lease. Otherwise clients that each
-/// create one file in a directory would all be told of each other's files.
+/// After so many notices about single facts of a lease, the next one ends the whole lease.
+/// Otherwise clients that each create one file in a directory would all be told of each other's
+/// files.
 const NOTICES_MAX: u32 = 64;
 /// The most leases of all clients together: about 400 MB.
 const HELD_MAX: usize = 4_000_000;
-/// A client with more leases would take longer to give them up than to wait for the end of its term.
+/// A client with more leases would take longer to give them up than to wait for the end of its
+/// term.
 const ENDED_MAX: usize = 4096;
 
 /// A client that may know something that belongs to a lease.
@@ -77,7 +79,8 @@ impl Table {
         let mut except = granted.except.iter().peekable();
         for fact in facts {
             let is_kept = except.next_if_eq(&fact).is_none() && granted.is_cacheable;
-            // The client may have the file open. So it is asked if the removal runs again, although it gets no lease (protocol LE5).
+            // The client may have the file open. So it is asked if the removal runs again, although
+            // it gets no lease (protocol LE5).
             if is_kept
                 || matches!(fact, Fact::Inode(it) if self.recent.may_lack(client, ticket, &Fact::File(*it)))
             {
@@ -108,7 +111,8 @@ impl Table {
         is_full
     }
 
-    /// Tells all clients besides the author that may know one of these facts. `is_foreign` says that another server makes the change.
+    /// Tells all clients besides the author that may know one of these facts. `is_foreign` says
+    /// that another server makes the change.
     pub(in crate::leases) fn notify(
         &mut self,
         author: Option<Changer>,
@@ -143,7 +147,8 @@ impl Table {
         notified
     }
 
-    /// Whether no other client than this one can know these facts. It is certain without a look at the clock.
+    /// Whether no other client than this one can know these facts. It is certain without a look at
+    /// the clock.
     pub(in crate::leases) fn is_private(&self, client: Option<ClientId>, facts: &[Fact]) -> bool {
         let own = client.and_then(|client| self.current.get(&client));
         let holders = facts
@@ -175,7 +180,8 @@ impl Table {
             if let Fact::File(inode) = fact {
                 // Never replaced by the end of the lease, because the client has to answer it.
                 if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
-                    // An earlier term of the author may be that of a dead process, and would never answer. The present one knows the same open files.
+                    // An earlier term of the author may be that of a dead process, and would never
+                    // answer. The present one knows the same open files.
                     let present = self.current.get(&term.client).filter(|_| is_author);
                     let is_alive =
                         |id: &&TermId| self.terms.get(id).is_some_and(|term| term.until > now);
@@ -213,7 +219,8 @@ impl Table {
         }
     }
 
-    /// The marks that can be cleared (protocol MS6). With `ignores_holders`, the simulation plants a mistake.
+    /// The marks that can be cleared (protocol MS6). With `ignores_holders`, the simulation plants
+    /// a mistake.
     pub(in crate::leases) fn take_unused_marks(
         &mut self,
         kept: Duration,

@@ -1,5 +1,5 @@
-//! Three clients look at three names of a directory and change them. Messages take time, and clients hang for longer than their
-//! terms.
+//! Three clients look at three names of a directory and change them. Messages take time, and
+//! clients hang for longer than their terms.
 
 use std::{pin::pin, sync::Arc};
 
@@ -8,8 +8,8 @@ use super::*;
 /// The most milliseconds that a message takes.
 const MESSAGE_MS: u64 = 20;
 
-/// The rules are those of the mount: a client keeps what it has read if the server says so and no notice has arrived since it asked.
-/// It uses it until its term is over.
+/// The rules are those of the mount: a client keeps what it has read if the server says so and no
+/// notice has arrived since it asked. It uses it until its term is over.
 #[tokio::test(start_paused = true)]
 async fn no_client_uses_what_was_there_before_a_change_that_has_ended() {
     for seed in 0..300 {
@@ -34,7 +34,8 @@ struct World {
     leases: LeaseServer,
     /// The store.
     values: Mutex<[u64; 3]>,
-    /// The newest value of each name whose change has returned. Each look that begins from now on must see it.
+    /// The newest value of each name whose change has returned. Each look that begins from now on
+    /// must see it.
     returned: Mutex<[u64; 3]>,
     env: Env,
 }

@@ -49,7 +49,8 @@ async fn a_write_lease_is_given_back_before_others_see_the_file() {
         inode: InodeId(301),
         session: SessionId(2),
     };
-    // Another client may know a neighbour of the file, and so the file. It cannot know one that does not exist yet.
+    // Another client may know a neighbour of the file, and so the file. It cannot know one that
+    // does not exist yet.
     assert!(reader.reads(&Fact::Inode(InodeId(302))));
     assert!(!leases.lends_file(WRITER, old, false) && leases.lends_file(WRITER, LEASED, true));
     assert!(!leases.lends_file(ClientId(9), old, true), "it has no term");
@@ -127,8 +128,8 @@ async fn a_server_that_was_suspended_gives_writers_time_to_come_back() {
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_ok());
 }
 
-/// A writer comes back late after a restart, and then reports the length of a file that it has closed before (seed 40999 of the simulation with
-/// files).
+/// A writer comes back late after a restart, and then reports the length of a file that it has
+/// closed before (seed 40999 of the simulation with files).
 #[tokio::test(start_paused = true)]
 async fn a_new_server_assumes_leases_until_their_client_has_reported_everything() {
     let env = Env::seeded(1);

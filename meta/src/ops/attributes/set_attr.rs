@@ -1,8 +1,8 @@
 //! setattr: chmod, chown, utimensat and truncate, also several of them in one request, and chattr.
 //!
-//! A truncate that has to cut chunks (`length::plan`) only stores an intent here, in the inode and in the garbage
-//! queue. `truncate` does the rest. The reply contains the intent, so the service finishes the truncate before it
-//! answers, also for a retry.
+//! A truncate that has to cut chunks (`length::plan`) only stores an intent here, in the inode and
+//! in the garbage queue. `truncate` does the rest. The reply contains the intent, so the service
+//! finishes the truncate before it answers, also for a retry.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -95,7 +95,8 @@ impl Operation for SetAttr {
     }
 }
 
-/// Refuses what the flags of the inode do not allow. As in Linux, `touch` works on an inode that is append-only.
+/// Refuses what the flags of the inode do not allow. As in Linux, `touch` works on an inode that is
+/// append-only.
 fn check_flags(inode: &Inode, change: &AttrChange) -> Result<(), MetaError> {
     let touch = AttrChange {
         atime: Some(SetTime::Now),
@@ -143,7 +144,8 @@ async fn set_flags(
     Ok(())
 }
 
-/// Setting a given time requires ownership. Setting the current time requires only write permission.
+/// Setting a given time requires ownership. Setting the current time requires only write
+/// permission.
 fn check_times(
     who: &Identity,
     inode: &Inode,

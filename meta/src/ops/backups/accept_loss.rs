@@ -1,4 +1,5 @@
-//! accept_loss: allows reading a file that has lost chunks. They count as holes from now on, and read as zeros (protocol DU10).
+//! accept_loss: allows reading a file that has lost chunks. They count as holes from now on, and
+//! read as zeros (protocol DU10).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

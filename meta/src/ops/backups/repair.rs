@@ -1,4 +1,5 @@
-//! mark_lacking and correct_counter: what `penstock admin check --repair` changes (protocol CK5). Neither removes data.
+//! mark_lacking and correct_counter: what `penstock admin check --repair` changes (protocol CK5).
+//! Neither removes data.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

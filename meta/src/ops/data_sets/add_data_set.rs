@@ -1,5 +1,5 @@
-//! add_data_set: binds a new directory to a bucket (protocol DS1). The directory gets its name when the bucket has been listed
-//! (`change_data_set`).
+//! add_data_set: binds a new directory to a bucket (protocol DS1). The directory gets its name when
+//! the bucket has been listed (`change_data_set`).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

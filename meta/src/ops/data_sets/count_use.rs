@@ -1,4 +1,5 @@
-//! count_use: adds to what is known about the use of a data set. Clients report what programs have read, and movers what that has cost.
+//! count_use: adds to what is known about the use of a data set. Clients report what programs have
+//! read, and movers what that has cost.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

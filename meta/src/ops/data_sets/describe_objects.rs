@@ -1,4 +1,5 @@
-//! describe_objects: which objects the inodes of data sets stand for, and when their directories were last used (protocol DS11).
+//! describe_objects: which objects the inodes of data sets stand for, and when their directories
+//! were last used (protocol DS11).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

@@ -1,7 +1,8 @@
-//! import_objects: compares a page of a listing of the bucket with the files of the data set, and makes the files as they should be
-//! (protocol DS1 to DS4, DS13 and DS23).
+//! import_objects: compares a page of a listing of the bucket with the files of the data set, and
+//! makes the files as they should be (protocol DS1 to DS4, DS13 and DS23).
 //!
-//! Each object is looked at alone, so pages can come in any order, and several times. `directories` makes the directories above a file.
+//! Each object is looked at alone, so pages can come in any order, and several times. `directories`
+//! makes the directories above a file.
 
 mod directories;
 
@@ -125,7 +126,8 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Whether the object was uploaded from here. It gets no file, also if a program has removed its own.
+    /// Whether the object was uploaded from here. It gets no file, also if a program has removed
+    /// its own.
     fn is_own(&self) -> bool {
         self.seen
             .as_ref()
@@ -150,7 +152,8 @@ async fn compare<'a>(
     let is_known =
         old.as_ref().is_some_and(is_same) && seen.as_ref().is_none_or(|it| it.etag == object.etag);
     let is_outdated = seen.as_ref().is_some_and(|seen| seen.noted_ns > listed_ns);
-    // While a file is being sent, its own object would look like a foreign one. That has ended if the name belongs to an object again.
+    // While a file is being sent, its own object would look like a foreign one. That has ended if
+    // the name belongs to an object again.
     let mut is_sending = seen.as_ref().is_some_and(|seen| seen.is_sending);
     if let Some(old) = old.as_ref().filter(|_| is_sending) {
         let file = store::inode::load(txn, old.inode, ReadMode::Serializable).await?;
@@ -186,7 +189,8 @@ struct Import<'a> {
     ids: std::slice::Iter<'a, InodeId>,
     /// Directories that were needed before, by their keys.
     directories: BTreeMap<String, directories::Found>,
-    /// The names in the directories that this page has created. The store need not be asked for others.
+    /// The names in the directories that this page has created. The store need not be asked for
+    /// others.
     new_names: BTreeMap<InodeId, BTreeSet<String>>,
     /// The number of files with a layout so far.
     laid_out: u64,
@@ -471,7 +475,8 @@ pub(crate) async fn remove_file(
     store::object::clear(txn, set.directory, key);
     uncount(set, key, file);
     let inode = store::inode::load(txn, file.inode, ReadMode::Serializable).await?;
-    // It never gets another name. But a program may have removed it, and may have given this name to a file of its own.
+    // It never gets another name. But a program may have removed it, and may have given this name
+    // to a file of its own.
     if let Some(inode) = inode.filter(|inode| inode.nlink > 0) {
         let name = last_name(key).as_bytes();
         store::dentry::clear_unsaved(txn, file.parent, name);

@@ -1,5 +1,6 @@
-//! prune_objects and prune_data_set remove files of a data set: those whose objects have vanished, or all of them. What users have created in its
-//! directories stays, and these directories become ordinary ones.
+//! prune_objects and prune_data_set remove files of a data set: those whose objects have vanished,
+//! or all of them. What users have created in its directories stays, and these directories become
+//! ordinary ones.
 
 use async_trait::async_trait;
 use kv::{RangeOptions, ReadMode, Transaction};
@@ -40,7 +41,8 @@ impl Operation for PruneDataSet {
         };
         let directory = store::inode::load(txn, set.directory, ReadMode::Serializable).await?;
         if directory.is_none_or(|directory| directory.nlink == 0 && set.is_named) {
-            // A directory above was removed. The garbage collector removes everything in it, and then this record.
+            // A directory above was removed. The garbage collector removes everything in it, and
+            // then this record.
             return Ok(None);
         }
         if set.state != DataSetState::Removing {

@@ -1,4 +1,5 @@
-//! publish_copy: replaces a file of a data set by an ordinary one with the same content (protocol DS24).
+//! publish_copy: replaces a file of a data set by an ordinary one with the same content
+//! (protocol DS24).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

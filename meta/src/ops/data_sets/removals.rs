@@ -1,5 +1,6 @@
-//! Removals in a data set that is uploaded too (protocol DS26 and DS27). list_removed finds the objects whose files programs have removed, and
-//! `remove_uploaded` removes the file of a program whose object has vanished.
+//! Removals in a data set that is uploaded too (protocol DS26 and DS27). list_removed finds the
+//! objects whose files programs have removed, and `remove_uploaded` removes the file of a program
+//! whose object has vanished.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -45,7 +46,8 @@ impl Operation for ListRemoved {
         if !upload.is_some_and(|upload| upload.is_data_set) {
             return Ok(reply);
         }
-        // The names are read in this transaction too. So the files that go with the data set itself never count as removed.
+        // The names are read in this transaction too. So the files that go with the data set itself
+        // never count as removed.
         let top = match require_present(txn, *directory).await {
             Err(MetaError::Stale { .. }) => return Ok(reply),
             found => found?.1,
@@ -111,7 +113,8 @@ async fn follow(
     Ok(is_file.then_some(above))
 }
 
-/// Whether a file of a program is in the bucket as it is here, or was until the object was replaced or removed.
+/// Whether a file of a program is in the bucket as it is here, or was until the object was replaced
+/// or removed.
 pub(super) async fn is_uploaded(
     txn: &mut dyn Transaction,
     seen: Option<&UploadedFile>,
@@ -125,7 +128,8 @@ pub(super) async fn is_uploaded(
     Ok(sessions.iter().all(|session| session.runs))
 }
 
-/// Notes the time of an object whose content is known. Not if its file was removed, because another cluster may have written it again since.
+/// Notes the time of an object whose content is known. Not if its file was removed, because another
+/// cluster may have written it again since.
 pub(super) async fn note_time(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -168,8 +172,8 @@ pub(crate) async fn check_outside(
     Ok(())
 }
 
-/// Removes the file of a program if it has the content of an object that has vanished, and the directories of programs that become empty.
-/// Returns the key of the last name that it has removed.
+/// Removes the file of a program if it has the content of an object that has vanished, and the
+/// directories of programs that become empty. Returns the key of the last name that it has removed.
 pub(super) async fn remove_uploaded<'a>(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

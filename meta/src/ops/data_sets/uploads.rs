@@ -1,4 +1,5 @@
-//! The operations on uploads, which are short: bind_upload, list_uploads, note_upload, list_uploaded, check_upload and keep_file.
+//! The operations on uploads, which are short: bind_upload, list_uploads, note_upload,
+//! list_uploaded, check_upload and keep_file.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

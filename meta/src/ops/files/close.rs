@@ -1,12 +1,12 @@
 //! close: ends a write session and applies its report of the length (protocol L1 to L4).
 //!
-//! A report cannot be used when the file was truncated since, and there is none when the client died. The length is
-//! unknown then. The last session to end asks the chains for it; an earlier one leaves a mark (`store::unreported`). A
-//! usual close reads neither other sessions nor chains. A close of a session that does not exist is a retry: it changes
-//! no times and ends nothing twice.
+//! A report cannot be used when the file was truncated since, and there is none when the client
+//! died. The length is unknown then. The last session to end asks the chains for it; an earlier one
+//! leaves a mark (`store::unreported`). A usual close reads neither other sessions nor chains. A
+//! close of a session that does not exist is a retry: it changes no times and ends nothing twice.
 //!
-//! The last session also counts the holes if a report may have changed them. Only this count sets `InodeFlags::HOLES_KNOWN`, because no
-//! client writes meanwhile.
+//! The last session also counts the holes if a report may have changed them. Only this count sets
+//! `InodeFlags::HOLES_KNOWN`, because no client writes meanwhile.
 
 use async_trait::async_trait;
 use common::env::Mistake;
@@ -37,7 +37,8 @@ use crate::{
 
 #[async_trait]
 impl Operation for Close {
-    /// A retry may arrive after another client has removed the file, which the session no longer keeps.
+    /// A retry may arrive after another client has removed the file, which the session no longer
+    /// keeps.
     const RECORDED: bool = true;
 
     fn is_recorded(request: &CloseRequest) -> bool {
@@ -66,7 +67,8 @@ impl Operation for Close {
         if grant.is_some_and(|grant| grant::check(grant, &inode, Use::Write).is_err())
             && request.length.is_some()
         {
-            // The client has lost the right to write since it opened the file. The chains know how far it got.
+            // The client has lost the right to write since it opened the file. The chains know how
+            // far it got.
             let inode = end(txn, ctx, inode, request.session, Ending::Lost).await?;
             return shown(txn, inode).await;
         }
@@ -82,8 +84,8 @@ impl Operation for Close {
             && request.keeps_removed
             && report.truncate_version != inode.truncate_version()
         {
-            // The program may use the file for a long time, and so may other writers. So the client has to report the
-            // length now.
+            // The program may use the file for a long time, and so may other writers. So the client
+            // has to report the length now.
             return Err(MetaError::TruncateVersionMismatch {
                 inode: inode.id,
                 reported: report.truncate_version,
@@ -265,7 +267,8 @@ fn wants_count(ctx: &Context<'_>, inode: &Inode) -> bool {
     !is_known && inode.layout().is_some_and(|layout| can_count(ctx, layout))
 }
 
-/// Counts the holes that a report has changed although other sessions continue, because a quota or cache would take them for data.
+/// Counts the holes that a report has changed although other sessions continue, because a quota or
+/// cache would take them for data.
 fn count_for_limits(ctx: &Context<'_>, inode: &mut Inode, ending: Ending) -> Result<(), MetaError> {
     let has_changed = matches!(ending, Ending::Report(report) if report.count_holes);
     if has_changed && inode.is_counted() && inode.layout().is_some_and(|it| can_count(ctx, it)) {
@@ -275,8 +278,8 @@ fn count_for_limits(ctx: &Context<'_>, inode: &mut Inode, ending: Ending) -> Res
     }
 }
 
-/// Whether the chains of a file can be asked how much data they hold. A request does not wait for an unavailable chain
-/// just to learn the size of the holes.
+/// Whether the chains of a file can be asked how much data they hold. A request does not wait for
+/// an unavailable chain just to learn the size of the holes.
 pub(crate) fn can_count(ctx: &Context<'_>, layout: &Layout) -> bool {
     let is_unavailable = |id| {
         let chain = ctx.routing.chains.get(&id);
@@ -293,7 +296,8 @@ pub(crate) enum Count {
     No,
     /// While clients may write, so that the result can be a little too high or too low.
     Estimate,
-    /// No client writes. The argument is `content_of` the stored inode: a count from before another writer's report is repeated.
+    /// No client writes. The argument is `content_of` the stored inode: a count from before another
+    /// writer's report is repeated.
     Final((i64, u64)),
 }
 

@@ -10,11 +10,13 @@ use types::{
 
 use crate::{ops::Context, rules::permission};
 
-/// Applies what a client has deferred (protocol LE15). If that is not allowed any more, or another client has changed the file since, the
-/// client has lost its write lease, and the changes are lost with it. It sees that in the reply, and tells its programs.
+/// Applies what a client has deferred (protocol LE15). If that is not allowed any more, or another
+/// client has changed the file since, the client has lost its write lease, and the changes are lost
+/// with it. It sees that in the reply, and tells its programs.
 pub(super) fn take(ctx: &Context<'_>, inode: &mut Inode, mut deferred: DeferredAttributes) {
     let (who, after) = (ctx.identity(), deferred.after);
-    // The client's own requests can overtake its report, but only by a moment. Others have to wait for much longer (DU1).
+    // The client's own requests can overtake its report, but only by a moment. Others have to wait
+    // for much longer (DU1).
     let later = Duration::from_nanos(inode.times.ctime_ns.saturating_sub(deferred.changed_ns));
     let is_changed = ![deferred.before, after].contains(&Ownership::of(inode))
         || inode.was_written_by_others(ctx.caller.client, deferred.changed_ns);

@@ -1,7 +1,8 @@
-//! get_writers: whether the content of a file may differ from what its inode says. Movers ask before they upload a file, and readers when
-//! they miss a chunk (protocol DU10).
+//! get_writers: whether the content of a file may differ from what its inode says. Movers ask
+//! before they upload a file, and readers when they miss a chunk (protocol DU10).
 //!
-//! While a file is cut, it has its old length, but not all of its content. So this first finishes a truncate (protocol L5).
+//! While a file is cut, it has its old length, but not all of its content. So this first finishes a
+//! truncate (protocol L5).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

@@ -1,4 +1,5 @@
-//! The requests of clients that change the stack of a file: a new top layer, and copy_file_range(2) (protocol LY6, LY11).
+//! The requests of clients that change the stack of a file: a new top layer, and copy_file_range(2)
+//! (protocol LY6, LY11).
 
 use crate::ops::history::membership;
 use async_trait::async_trait;

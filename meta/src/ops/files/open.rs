@@ -1,8 +1,10 @@
-//! open: checks permissions. Opening for writing stores a session (protocol L1). Opens of one file do not conflict.
+//! open: checks permissions. Opening for writing stores a session (protocol L1). Opens of one file
+//! do not conflict.
 //!
-//! Opening a program to run it also stores a session. Other clients cannot write the file meanwhile (ETXTBSY), and a file
-//! that another client writes cannot be run: the kernels do not know of each other. The kernel of the same client checks this by itself, and knows earlier when the
-//! program has ended.
+//! Opening a program to run it also stores a session. Other clients cannot write the file meanwhile
+//! (ETXTBSY), and a file that another client writes cannot be run: the kernels do not know of each
+//! other. The kernel of the same client checks this by itself, and knows earlier when the program
+//! has ended.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -110,7 +112,8 @@ impl Operation for Run {
         ctx: &Context<'_>,
         request: &RunRequest,
     ) -> Result<Inode, MetaError> {
-        // The session keeps the file if it is removed, so the inode must still exist when the transaction commits.
+        // The session keeps the file if it is removed, so the inode must still exist when the
+        // transaction commits.
         let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
         if inode.kind() != FileKind::File {
             return Err(MetaError::InvalidArgument {
@@ -162,8 +165,8 @@ impl Operation for Reclaim {
     }
 }
 
-/// Refuses to change the content of a program that another client runs. Files without the permission to execute are not
-/// checked, because no program can begin to run from them.
+/// Refuses to change the content of a program that another client runs. Files without the
+/// permission to execute are not checked, because no program can begin to run from them.
 pub(crate) async fn check_not_running(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -190,8 +193,8 @@ pub(crate) async fn check_whole(txn: &mut dyn Transaction, inode: &Inode) -> Res
     Ok(())
 }
 
-/// Starts a write session on an existing file, after an unfinished truncate. A file without names has another session,
-/// or its inode would have been removed.
+/// Starts a write session on an existing file, after an unfinished truncate. A file without names
+/// has another session, or its inode would have been removed.
 pub(crate) async fn begin_session(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

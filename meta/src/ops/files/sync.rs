@@ -25,7 +25,8 @@ use crate::{
 
 #[async_trait]
 impl Operation for Sync {
-    /// A delayed copy of a report would undo later changes of the modification time and of the setuid bit.
+    /// A delayed copy of a report would undo later changes of the modification time and of the
+    /// setuid bit.
     const RECORDED: bool = true;
 
     fn is_recorded(request: &SyncRequest) -> bool {
@@ -67,8 +68,8 @@ impl Operation for Sync {
         inode.written_by(ctx.caller.client, ctx.now_ns);
         resizing::take_report(&mut inode, report)?;
         let count_holes = report.count_holes && inode.layout().is_some_and(|it| can_count(ctx, it));
-        // An fsync happens often and should not wait for the count. The holes are counted when the last session ends. But a quota
-        // would take them for data until then.
+        // An fsync happens often and should not wait for the count. The holes are counted when the
+        // last session ends. But a quota would take them for data until then.
         let count_now = count_holes && (!request.durable || inode.is_counted());
         if report.ask_chains || count_now {
             let count = if count_now {

@@ -159,7 +159,8 @@ async fn check_destination(
     }
 }
 
-/// The attributes and the origin for a clone of a directory. One that is not in a snapshot gets a snapshot without a name.
+/// The attributes and the origin for a clone of a directory. One that is not in a snapshot gets a
+/// snapshot without a name.
 async fn origin_of(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -238,7 +239,8 @@ async fn begin_full(
     Ok(())
 }
 
-/// Clones anything but a directory. The clone belongs to the caller, unless that is root or restores a file of their own.
+/// Clones anything but a directory. The clone belongs to the caller, unless that is root or
+/// restores a file of their own.
 async fn clone_file(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -342,8 +344,8 @@ impl Operation for ContinueClone {
     }
 }
 
-/// Looks after a full clone. If its client has stopped, this removes it, or goes on with a restore that has begun to replace entries.
-/// Returns when to look again.
+/// Looks after a full clone. If its client has stopped, this removes it, or goes on with a restore
+/// that has begun to replace entries. Returns when to look again.
 pub(crate) async fn watch(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

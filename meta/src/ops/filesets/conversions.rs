@@ -1,6 +1,7 @@
 //! The table of a fileset, and the sweep that finds the files that are not there (protocol EC11).
 //!
-//! No operation of a program queues a file. The sweep reads the tree again and again instead, so it needs no care for renames or crashes.
+//! No operation of a program queues a file. The sweep reads the tree again and again instead, so it
+//! needs no care for renames or crashes.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

@@ -115,7 +115,8 @@ async fn side(
     Ok(side)
 }
 
-/// The files of a clone get new ids when they are filled, but keep their times. Each write changes the time of change.
+/// The files of a clone get new ids when they are filled, but keep their times. Each write changes
+/// the time of change.
 fn is_same(old: &Inode, new: &Inode) -> bool {
     let rights = |it: &Inode| (it.kind(), it.mode, it.uid, it.gid, it.acls.clone());
     let content = |it: &Inode| (it.length(), it.times.mtime_ns, it.times.ctime_ns);

@@ -1,7 +1,7 @@
 //! Copies entries of a snapshot into a directory of a clone or of `.snapshots` (protocol CL2).
 //!
-//! No client can know the names and inodes that this adds, so none is told. That matters: the one that waits for the fill could not
-//! answer a notice about its directory.
+//! No client can know the names and inodes that this adds, so none is told. That matters: the one
+//! that waits for the fill could not answer a notice about its directory.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Replaces the entries of a directory by those of a full clone (protocol CL7). The directory itself stays, with its quota and snapshots.
+//! Replaces the entries of a directory by those of a full clone (protocol CL7). The directory
+//! itself stays, with its quota and snapshots.
 
 use kv::{ReadMode, Transaction};
 use types::{
@@ -25,7 +26,8 @@ use crate::{
 /// How many names one transaction checks, removes or moves.
 const NAMES: usize = 128;
 
-/// Checks a page of what a restore is going to replace. `last` is the name after which the page begins.
+/// Checks a page of what a restore is going to replace. `last` is the name after which the page
+/// begins.
 ///
 /// # Errors
 /// NotRestorable; those of the permissions to remove each name.
@@ -108,7 +110,8 @@ pub(super) async fn remove_entry(
         .map(drop)
 }
 
-/// One step: first the names go that the clone lacks, and then each of its entries replaces the old one. Returns whether that is done.
+/// One step: first the names go that the clone lacks, and then each of its entries replaces the old
+/// one. Returns whether that is done.
 pub(super) async fn replace(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -159,7 +162,8 @@ pub(super) async fn replace(
     Ok(!more)
 }
 
-/// Removes what has a name. Returns false if it has to stay: it is `.snapshots`, or a cache or the like that was made after the check.
+/// Removes what has a name. Returns false if it has to stay: it is `.snapshots`, or a cache or the
+/// like that was made after the check.
 async fn make_way(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -19,9 +19,11 @@ use crate::{
     },
 };
 
-/// Gives an inode the owner and the mode that it has in a clone with this origin. Returns whether it loses its privileges.
+/// Gives an inode the owner and the mode that it has in a clone with this origin. Returns whether
+/// it loses its privileges.
 pub(crate) fn adapt(origin: &Origin, inode: &mut Inode) -> bool {
-    // Otherwise a user could keep a privileged program of another one, also after that has been repaired.
+    // Otherwise a user could keep a privileged program of another one, also after that has been
+    // repaired.
     let is_unprivileged =
         origin.owner.is_some() || origin.creator != 0 && origin.creator != inode.uid;
     (inode.uid, inode.gid) = origin.owner.unwrap_or((inode.uid, inode.gid));
@@ -31,7 +33,8 @@ pub(crate) fn adapt(origin: &Origin, inode: &mut Inode) -> bool {
     is_unprivileged
 }
 
-/// Reads a present inode for a copy. A file must have no writer, because its top layer is frozen without a seal.
+/// Reads a present inode for a copy. A file must have no writer, because its top layer is frozen
+/// without a seal.
 pub(crate) async fn source(
     txn: &mut dyn Transaction,
     mut inode: Inode,
@@ -47,8 +50,8 @@ pub(crate) async fn source(
     Ok(saved)
 }
 
-/// Makes a copy with one name in `directory`, with its extended attributes and references. The caller stores it. A directory gets its
-/// entries from `origin`.
+/// Makes a copy with one name in `directory`, with its extended attributes and references. The
+/// caller stores it. A directory gets its entries from `origin`.
 pub(crate) fn make(
     txn: &mut dyn Transaction,
     mut saved: Saved,

@@ -55,7 +55,8 @@ async fn most_in(txn: &mut dyn Transaction, id: FilesetId) -> Result<usize, Meta
     Ok(FILESETS_MAX - if is_of_user { KEPT_FOR_ROOT } else { 0 })
 }
 
-/// Whether filesets leave an inode out: it belongs to a cache or a data set, or lies in `.snapshots`.
+/// Whether filesets leave an inode out: it belongs to a cache or a data set, or lies in
+/// `.snapshots`.
 pub(crate) async fn is_left_out(
     txn: &mut dyn Transaction,
     inode: &Inode,
@@ -65,8 +66,9 @@ pub(crate) async fn is_left_out(
         || store::limit::member(txn, inode).await?.tops.cache.is_some())
 }
 
-/// Gives an inode this list, and stores it if that changes it. The caller has read it for conflict. Returns the filesets that it has
-/// joined. A directory gets an entry in `WORK` for each of them, which the caller has to follow up.
+/// Gives an inode this list, and stores it if that changes it. The caller has read it for conflict.
+/// Returns the filesets that it has joined. A directory gets an entry in `WORK` for each of them,
+/// which the caller has to follow up.
 ///
 /// # Errors
 /// TooManyFilesets.
@@ -120,7 +122,8 @@ pub(crate) async fn set(
     Ok(joined)
 }
 
-/// To be called when an inode has got another name in `directory`, or has moved there from the directory `from`.
+/// To be called when an inode has got another name in `directory`, or has moved there from the
+/// directory `from`.
 ///
 /// # Errors
 /// LeavesFileset, TooManyFilesets.
@@ -163,8 +166,8 @@ pub(crate) async fn follow(
     Ok(())
 }
 
-/// What has to happen before `moved` may get a name in the directory `to`. A trash has to cover all files below it by then,
-/// because other clients can remove them at once (protocol TS5).
+/// What has to happen before `moved` may get a name in the directory `to`. A trash has to cover all
+/// files below it by then, because other clients can remove them at once (protocol TS5).
 pub(crate) async fn uncovered(
     txn: &mut dyn Transaction,
     moved: &Inode,
@@ -319,7 +322,8 @@ pub(crate) async fn end(
     Ok(())
 }
 
-/// Takes a directory out of its filesets, because it becomes a cache. Its removals would free nothing otherwise.
+/// Takes a directory out of its filesets, because it becomes a cache. Its removals would free
+/// nothing otherwise.
 ///
 /// # Errors
 /// InvalidArgument if it has content, or is the top of a fileset.
@@ -344,7 +348,8 @@ pub(crate) async fn leave_for_cache(
 /// TooManyFilesets.
 pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<bool, MetaError> {
     let mut left = txn.batch_size(WALKED_AT_ONCE);
-    // Not those that this transaction adds: a name that is created in one of them meanwhile would be missed.
+    // Not those that this transaction adds: a name that is created in one of them meanwhile would
+    // be missed.
     let directories = work::list(txn, id, Work::Walk, InodeId(0), left.div_ceil(4)).await?;
     let most = most_in(txn, id).await?;
     for (directory, last) in &directories {
@@ -366,7 +371,8 @@ pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<boo
     Ok(!directories.is_empty())
 }
 
-/// The table of the innermost fileset of a file that has one (protocol EC11). Its top is the one that lies in the most filesets.
+/// The table of the innermost fileset of a file that has one (protocol EC11). Its top is the one
+/// that lies in the most filesets.
 pub(crate) async fn destination(
     txn: &mut dyn Transaction,
     file: &Inode,

@@ -1,4 +1,5 @@
-//! The end of names and inodes: the trash, and the references to layers and snapshots (protocol TS1, LY8).
+//! The end of names and inodes: the trash, and the references to layers and snapshots
+//! (protocol TS1, LY8).
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -32,7 +33,8 @@ pub(crate) fn trash_period(fileset: &Fileset) -> Duration {
     Duration::from_secs(fileset.trash_seconds.clamp(1, 60))
 }
 
-/// Puts a name into the trash, if a fileset of its inode has one. The number of names is the new one. The caller stores the inode.
+/// Puts a name into the trash, if a fileset of its inode has one. The number of names is the new
+/// one. The caller stores the inode.
 pub(crate) async fn keep_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -78,12 +80,14 @@ pub(crate) async fn keep_name(
     Ok(())
 }
 
-/// Whether the end of an inode needs more than `store::forget`, and than the removal of the chunks with its id.
+/// Whether the end of an inode needs more than `store::forget`, and than the removal of the chunks
+/// with its id.
 pub(crate) fn is_special(inode: &Inode) -> bool {
     inode.has_layers() || inode.rare.trashed_ns.is_some()
 }
 
-/// Removes an inode that has no names and no sessions. It moves into the trash if its last name is there.
+/// Removes an inode that has no names and no sessions. It moves into the trash if its last name is
+/// there.
 pub(crate) async fn forget(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -38,7 +38,8 @@ impl Seen {
     }
 }
 
-/// `None` if the snapshot does not have the inode, for example because it belongs to a cache. `mode` is for the present record.
+/// `None` if the snapshot does not have the inode, for example because it belongs to a cache.
+/// `mode` is for the present record.
 pub async fn inode(
     txn: &mut dyn Transaction,
     snapshot: SnapshotId,
@@ -96,8 +97,8 @@ pub async fn find(
     )
 }
 
-/// Some entries of the directory of an origin that follow this name, and the name after which the next page begins. A page can be empty
-/// although there are more.
+/// Some entries of the directory of an origin that follow this name, and the name after which the
+/// next page begins. A page can be empty although there are more.
 pub async fn entries(
     txn: &mut dyn Transaction,
     origin: &Origin,
@@ -143,7 +144,8 @@ pub fn check_filled(directory: &Inode) -> Result<(), MetaError> {
     }
 }
 
-/// To be called with the names that a directory lacks. In `.snapshots`, they may just not be filled yet.
+/// To be called with the names that a directory lacks. In `.snapshots`, they may just not be filled
+/// yet.
 pub async fn check_missing(
     txn: &mut dyn Transaction,
     directory: &Inode,
@@ -166,7 +168,8 @@ pub async fn check_missing(
     }
 }
 
-/// The most names of a directory in `.snapshots` that one request lists, and that one transaction fills.
+/// The most names of a directory in `.snapshots` that one request lists, and that one transaction
+/// fills.
 pub const FILLED_AT_ONCE: usize = 256;
 
 /// A page of a directory as programs see it, and whether there is more.

@@ -1,7 +1,7 @@
 //! Keeps the files in `WORK` whose top layer may still be written (protocol SN2).
 //!
-//! Invariant: a file that has a name and `is_busy` has an entry in each of its filesets. So a snapshot that finds none can freeze
-//! top layers later, without asking a chain.
+//! Invariant: a file that has a name and `is_busy` has an entry in each of its filesets. So a
+//! snapshot that finds none can freeze top layers later, without asking a chain.
 
 use kv::{ReadMode, Transaction};
 use types::{

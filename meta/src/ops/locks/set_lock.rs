@@ -1,10 +1,11 @@
 //! fcntl(F_SETLK) and flock: takes or releases an advisory lock (protocol N9).
 //!
-//! Requests never wait for a lock: a client that wants one asks again. They wait for a moment for a client that manages the locks of the
-//! file (protocol LE9). Successes are recorded. Otherwise a
-//! delayed copy of a request could take the lock again after its owner had released it, and the lock would stay until
-//! the client's session ends. Refusals are not recorded, because waiting clients get many of them. So a delayed copy of
-//! a refused request, whose connection has broken, may still take the lock.
+//! Requests never wait for a lock: a client that wants one asks again. They wait for a moment for a
+//! client that manages the locks of the file (protocol LE9). Successes are recorded. Otherwise a
+//! delayed copy of a request could take the lock again after its owner had released it, and the
+//! lock would stay until the client's session ends. Refusals are not recorded, because waiting
+//! clients get many of them. So a delayed copy of a refused request, whose connection has broken,
+//! may still take the lock.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -75,7 +76,8 @@ impl Operation for SetLock {
     }
 }
 
-/// A lock of another holder that conflicts with `lock`. A client that manages the locks of the file is first asked to store them.
+/// A lock of another holder that conflicts with `lock`. A client that manages the locks of the file
+/// is first asked to store them.
 pub(crate) async fn in_the_way(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -111,8 +113,8 @@ async fn mark(txn: &mut dyn Transaction, inode: InodeId) -> Result<(), MetaError
     Ok(())
 }
 
-/// A user who could open the file in any mode may lock it, as in flock(2). So may the file's owner, even after removing
-/// all permissions.
+/// A user who could open the file in any mode may lock it, as in flock(2). So may the file's owner,
+/// even after removing all permissions.
 fn check_access(who: &Identity, inode: &Inode) -> Result<(), MetaError> {
     if who.uid == inode.uid || permission::check(who, inode, Access::WRITE).is_ok() {
         return Ok(());

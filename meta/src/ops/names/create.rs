@@ -1,7 +1,7 @@
 //! create: creates a file, or opens an existing one.
 //!
-//! Two creates of different names in one directory do not conflict: each reads the directory's inode, which neither
-//! writes, and its own name.
+//! Two creates of different names in one directory do not conflict: each reads the directory's
+//! inode, which neither writes, and its own name.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -159,15 +159,15 @@ async fn existing(
     match inode.kind() {
         FileKind::File => {}
         FileKind::Directory => return Err(MetaError::IsDirectory { inode: inode.id }),
-        // The client found no name here, or it would have followed the symlink. With `Stale` it resolves the path
-        // again.
+        // The client found no name here, or it would have followed the symlink. With `Stale` it
+        // resolves the path again.
         FileKind::Symlink | FileKind::Special(_) => {
             return Err(MetaError::Stale { inode: inode.id });
         }
     }
     if ctx.identity().has_unknown_groups() {
-        // The kernel treats the file as a new one, so it has checked the directory only. With `Stale` it resolves the
-        // path again, finds the file and checks that.
+        // The kernel treats the file as a new one, so it has checked the directory only. With
+        // `Stale` it resolves the path again, finds the file and checks that.
         return Err(MetaError::Stale { inode: inode.id });
     }
     // The request does not say whether the client will read, so the check is always made.

@@ -54,7 +54,8 @@ impl Operation for Link {
             return Err(MetaError::OtherTree);
         }
         if inode.nlink == 0 {
-            // A file that was opened with O_TMPFILE can get a name, and a removed one cannot. The client's kernel knows which it is.
+            // A file that was opened with O_TMPFILE can get a name, and a removed one cannot. The
+            // client's kernel knows which it is.
             let session = session.ok_or(MetaError::NotFound { parent: *parent })?;
             let known = ctx.session(txn, inode.id, session).await?;
             known.ok_or(MetaError::NotFound { parent: *parent })?;

@@ -1,4 +1,5 @@
-//! lookup: finds the inode of one name or of many. It reads one version of the store and conflicts with nothing.
+//! lookup: finds the inode of one name or of many. It reads one version of the store and conflicts
+//! with nothing.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

@@ -1,5 +1,5 @@
-//! mknod: creates fifos, sockets and devices. Only the kernels of the clients give them a meaning; a metadata server
-//! never opens them.
+//! mknod: creates fifos, sockets and devices. Only the kernels of the clients give them a meaning;
+//! a metadata server never opens them.
 
 use async_trait::async_trait;
 use kv::Transaction;
@@ -47,8 +47,8 @@ impl Operation for MakeNode {
         } = request;
         let device = match kind {
             SpecialKind::Fifo | SpecialKind::Socket => 0,
-            // Overlay file systems use this device to mark removed files (whiteouts). Linux allows every user to create
-            // it.
+            // Overlay file systems use this device to mark removed files (whiteouts). Linux allows
+            // every user to create it.
             SpecialKind::CharacterDevice if *device == 0 => 0,
             SpecialKind::CharacterDevice | SpecialKind::BlockDevice => {
                 if ctx.identity().uid != 0 {

@@ -1,7 +1,8 @@
 //! Files that get their name when they are complete (protocol TR7).
 //!
-//! Both operations only run others in one transaction, so the rules of these apply. `CreateUnnamed` runs several creates
-//! without a name. `Publish` runs an unlink if it replaces a file, then a link and a close.
+//! Both operations only run others in one transaction, so the rules of these apply. `CreateUnnamed`
+//! runs several creates without a name. `Publish` runs an unlink if it replaces a file, then a link
+//! and a close.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -117,7 +118,8 @@ impl Operation for Publish {
             name: request.name.clone(),
         };
         let directory = Link::run(txn, ctx, &link).await?.directory;
-        // The client has reserved nothing, because no program can see the data of a file that is refused here.
+        // The client has reserved nothing, because no program can see the data of a file that is
+        // refused here.
         let (bytes, files) = (request.length.end, 0);
         counting::check_quota(txn, ctx, &directory, Amount { bytes, files }).await?;
         Close::run(txn, ctx, &close_of(request)).await?;

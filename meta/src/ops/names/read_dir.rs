@@ -1,5 +1,5 @@
-//! readdir: a page of a directory in byte order of its names, with attributes if requested (protocol N8). It reads one
-//! version of the store and conflicts with nothing.
+//! readdir: a page of a directory in byte order of its names, with attributes if requested
+//! (protocol N8). It reads one version of the store and conflicts with nothing.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,8 @@ use crate::{
     store,
 };
 
-/// The most entries of a page. With the longest names and symlink targets, a reply has 5 MiB, which is below the size
-/// limit of a frame.
+/// The most entries of a page. With the longest names and symlink targets, a reply has 5 MiB, which
+/// is below the size limit of a frame.
 pub const PAGE_MAX: usize = 1024;
 
 #[async_trait]
@@ -71,7 +71,8 @@ impl Operation for ReadDir {
             permission::check(ctx.identity(), &directory, Access::READ)?;
         }
         let limit = usize::try_from(request.limit).unwrap_or(PAGE_MAX);
-        // Otherwise a client with a grant would have to ask for the capability of each file that it reads.
+        // Otherwise a client with a grant would have to ask for the capability of each file that it
+        // reads.
         let gets_capabilities = request.attributes && ctx.caller.grant.is_some();
         let limit = limit.clamp(
             1,

@@ -1,8 +1,9 @@
 //! rename, with NOREPLACE, EXCHANGE and WHITEOUT (protocol N5).
 //!
-//! A directory cannot be moved below itself. A transaction that moves a directory to another parent reads all inodes
-//! from the new parent up to the root for conflict, and writes the inode of the moved directory. When two moves
-//! together would create a cycle, one of them conflicts, runs again and sees the result of the other.
+//! A directory cannot be moved below itself. A transaction that moves a directory to another parent
+//! reads all inodes from the new parent up to the root for conflict, and writes the inode of the
+//! moved directory. When two moves together would create a cycle, one of them conflicts, runs again
+//! and sees the result of the other.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -30,8 +31,8 @@ use crate::{
     store,
 };
 
-/// The deepest directory that can be moved into. It limits the length of the walk, and is far more than a path of
-/// PATH_MAX bytes can name.
+/// The deepest directory that can be moved into. It limits the length of the walk, and is far more
+/// than a path of PATH_MAX bytes can name.
 pub const DEPTH_MAX: usize = 4096;
 
 #[async_trait]
@@ -285,8 +286,8 @@ async fn exchange(
     Ok(())
 }
 
-/// Checks whether `who` may move an inode. A directory that gets a new parent must be writable, because its `..`
-/// changes.
+/// Checks whether `who` may move an inode. A directory that gets a new parent must be writable,
+/// because its `..` changes.
 fn check_move(who: &Identity, request: &RenameRequest, found: &Found) -> Result<(), MetaError> {
     permission::check_remove(who, &found.directory, &found.inode)?;
     if found.inode.kind() == FileKind::Directory && found.inode.is_replaceable() {
@@ -298,7 +299,8 @@ fn check_move(who: &Identity, request: &RenameRequest, found: &Found) -> Result<
     Ok(())
 }
 
-/// Refuses to move a directory from `from` to `into` when `into` is the directory itself or lies below it.
+/// Refuses to move a directory from `from` to `into` when `into` is the directory itself or lies
+/// below it.
 async fn check_circle(
     txn: &mut dyn Transaction,
     from: InodeId,

@@ -1,5 +1,6 @@
-//! rmdir: removes an empty directory. This conflicts with every transaction that creates a name in the directory: that
-//! one reads the directory's inode, which is cleared here, and writes a name in the range that is read here.
+//! rmdir: removes an empty directory. This conflicts with every transaction that creates a name in
+//! the directory: that one reads the directory's inode, which is cleared here, and writes a name in
+//! the range that is read here.
 
 use async_trait::async_trait;
 use kv::Transaction;

@@ -1,4 +1,5 @@
-//! unlink: removes a name. Removing the last name removes the file, unless it is open (protocol N6).
+//! unlink: removes a name. Removing the last name removes the file, unless it is open
+//! (protocol N6).
 
 use async_trait::async_trait;
 use kv::Transaction;
@@ -63,7 +64,8 @@ impl Operation for Unlink {
     }
 }
 
-/// Notes that an inode that is not a directory has lost this name. Returns the inode if `hold` keeps it.
+/// Notes that an inode that is not a directory has lost this name. Returns the inode if `hold`
+/// keeps it.
 pub(crate) async fn drop_link(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -81,7 +83,8 @@ pub(crate) async fn drop_link(
         store::inode::store(txn, &inode);
         return Ok(None);
     }
-    // The caller may have moved the file elsewhere, without data that a silent client still has. That client must report it (protocol DU3).
+    // The caller may have moved the file elsewhere, without data that a silent client still has.
+    // That client must report it (protocol DU3).
     inode.written_by(ctx.caller.client, ctx.now_ns);
     // Only files have sessions, so it is unknown whether another inode is in use.
     let is_file = inode.kind() == FileKind::File;

@@ -18,7 +18,8 @@ use crate::{
 };
 
 pub(crate) const SECOND_NS: u64 = 1_000_000_000;
-/// A use is stored only if the file has gone this part of its way to removal, by bytes or by age. Otherwise each read would be a write.
+/// A use is stored only if the file has gone this part of its way to removal, by bytes or by age.
+/// Otherwise each read would be a write.
 const NOTED_SHARE: u64 = 8;
 /// It is stored in any case after this many seconds.
 const NOTED_SECONDS: u64 = 3600;
@@ -38,7 +39,8 @@ impl Operation for NoteUses {
                 reason: "the request has too many uses",
             });
         }
-        // The rest is dropped if the store is so slow that batches have become too old. Uses only improve the order of removals.
+        // The rest is dropped if the store is so slow that batches have become too old. Uses only
+        // improve the order of removals.
         let uses = uses.iter().take(txn.batch_size(USES_MAX));
         kv::rehearse(txn, uses.clone(), |txn, (inode, used)| {
             Box::pin(note(txn, ctx, *inode, used))

@@ -1,10 +1,13 @@
 //! Removes from a cache directory what was not used for the longest time (protocol TR6, TR15).
 //!
-//! Invariant: a name is removed only by a transaction that has found all directories from this name up to the top to belong to the cache.
+//! Invariant: a name is removed only by a transaction that has found all directories from this name
+//! up to the top to belong to the cache.
 //!
-//! A *whole directory* is one that got its name by a rename. It can be too large for a transaction, so it goes in three steps: a walk checks
-//! that nothing in it is in use, a rename takes its name away, and a second walk removes its content. The garbage collector is not used for
-//! that, because it would also remove what was moved into the directory after the first walk and does not belong to the cache.
+//! A *whole directory* is one that got its name by a rename. It can be too large for a transaction,
+//! so it goes in three steps: a walk checks that nothing in it is in use, a rename takes its name
+//! away, and a second walk removes its content. The garbage collector is not used for that, because
+//! it would also remove what was moved into the directory after the first walk and does not belong
+//! to the cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,9 +34,11 @@ use crate::{
     },
 };
 
-/// How many entries of the order of uses one transaction reads, and how many names of a directory one request to the store.
+/// How many entries of the order of uses one transaction reads, and how many names of a directory
+/// one request to the store.
 const PAGE: usize = 128;
-/// A transaction begins no further page of names after it has visited as many as this number of pages have.
+/// A transaction begins no further page of names after it has visited as many as this number of
+/// pages have.
 const PAGES_MAX: usize = 4;
 /// A search gives up when it has found this many things that have to stay.
 const STAYED_MAX: usize = 4096;
@@ -73,13 +78,15 @@ impl Search {
     }
 }
 
-/// A walk through a whole directory. It removes the content if the directory has `Removal::Now`, and otherwise checks it.
+/// A walk through a whole directory. It removes the content if the directory has `Removal::Now`,
+/// and otherwise checks it.
 #[derive(Clone, Debug)]
 struct Walk {
     whole: InodeId,
     /// The record of the directory. The walk ends if that changes.
     member: LimitMember,
-    /// The entry of the order of uses that has caused the walk: the directory, or a file in it that is larger than the cache.
+    /// The entry of the order of uses that has caused the walk: the directory, or a file in it that
+    /// is larger than the cache.
     cause: InodeId,
     /// The last use of anything that the walk has found.
     newest_ns: u64,
@@ -123,9 +130,10 @@ struct Eviction<'a> {
     marked: BTreeSet<InodeId>,
 }
 
-/// Removes the oldest things of a cache until at most `kept_bytes` are left, those that are too old, and those with `Removal::Now`. Skips what
-/// was last used before `from_ns`. The transaction itself finds out how much has to go, so a retry after a commit with an unknown result removes
-/// no more.
+/// Removes the oldest things of a cache until at most `kept_bytes` are left, those that are too
+/// old, and those with `Removal::Now`. Skips what was last used before `from_ns`. The transaction
+/// itself finds out how much has to go, so a retry after a commit with an unknown result removes no
+/// more.
 pub(crate) async fn evict(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -293,7 +301,8 @@ impl<'a> Eviction<'a> {
         Ok(dentry.is_some_and(|dentry| dentry.inode == inode))
     }
 
-    /// The record of a file does not prove that it is in the cache: after an interrupted count, its directory may have left.
+    /// The record of a file does not prove that it is in the cache: after an interrupted count, its
+    /// directory may have left.
     async fn region(&mut self, directory: InodeId) -> Result<Region, MetaError> {
         let (mut at, mut passed) = (directory, Vec::new());
         while at != self.id.top && !self.regions.contains_key(&at) {
@@ -319,8 +328,8 @@ impl<'a> Eviction<'a> {
         Ok(region)
     }
 
-    /// Whether an inode is in use, is protected by its flags or those of its directory, does not belong to the cache, or has settings of an
-    /// operator.
+    /// Whether an inode is in use, is protected by its flags or those of its directory, does not
+    /// belong to the cache, or has settings of an operator.
     async fn has_to_stay(
         &mut self,
         inode: &Inode,
@@ -382,7 +391,8 @@ impl<'a> Eviction<'a> {
         Ok(())
     }
 
-    /// Notes that a directory in `Region::Single` has lost something, and so have those above it. A program may still be filling them.
+    /// Notes that a directory in `Region::Single` has lost something, and so have those above it. A
+    /// program may still be filling them.
     async fn mark_incomplete(&mut self, mut directory: InodeId) -> Result<(), MetaError> {
         while directory != self.id.top && self.marked.insert(directory) {
             let old = limit::load_member(self.txn, directory).await?;
@@ -432,7 +442,8 @@ impl<'a> Eviction<'a> {
         Ok(())
     }
 
-    /// Removes a directory in `Region::Single` that has lost its last name, and those above it that become empty.
+    /// Removes a directory in `Region::Single` that has lost its last name, and those above it that
+    /// become empty.
     async fn remove_emptied(&mut self, mut directory: InodeId) -> Result<(), MetaError> {
         while directory != self.id.top {
             let member = limit::load_member(self.txn, directory).await?;
@@ -479,7 +490,8 @@ impl<'a> Eviction<'a> {
         Ok(())
     }
 
-    /// Visits the next names of a walk, up to the first directory. Returns false if the whole directory has to stay.
+    /// Visits the next names of a walk, up to the first directory. Returns false if the whole
+    /// directory has to stay.
     async fn step(&mut self, walk: &mut Walk) -> Result<bool, MetaError> {
         let Some(Level { directory, after }) = walk.levels.pop() else {
             return Ok(true);

@@ -1,4 +1,5 @@
-//! Sets and shows the limits of directories, and counts what was in a directory before (protocol QU1, QU4, TR6).
+//! Sets and shows the limits of directories, and counts what was in a directory before
+//! (protocol QU1, QU4, TR6).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

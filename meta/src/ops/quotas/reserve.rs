@@ -1,4 +1,5 @@
-//! reserve: takes space in a quota before a client adds data to a file, and gives back what it does not need (protocol QU3, QU5).
+//! reserve: takes space in a quota before a client adds data to a file, and gives back what it does
+//! not need (protocol QU3, QU5).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

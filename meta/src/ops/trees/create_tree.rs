@@ -1,5 +1,6 @@
-//! Makes an empty directory the top of a tree (protocol AU21, KU3). This conflicts with every transaction that creates a name in the directory, so
-//! all inodes below the top belong to the tree.
+//! Makes an empty directory the top of a tree (protocol AU21, KU3). This conflicts with every
+//! transaction that creates a name in the directory, so all inodes below the top belong to the
+//! tree.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};

@@ -1,6 +1,8 @@
-//! Provides, limits and removes the trees inside of a tree (protocol KU2 to KU5). Each is one transaction.
+//! Provides, limits and removes the trees inside of a tree (protocol KU2 to KU5). Each is one
+//! transaction.
 //!
-//! The requests name a directory of the outer tree. So the key of an inner tree reaches none of this, and no key can change its own tree.
+//! The requests name a directory of the outer tree. So the key of an inner tree reaches none of
+//! this, and no key can change its own tree.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -167,7 +169,8 @@ impl Operation for RemoveInnerTree {
     }
 }
 
-/// Checks that the caller may manage the trees in a directory. Returns the top of the one with this name.
+/// Checks that the caller may manage the trees in a directory. Returns the top of the one with this
+/// name.
 pub(crate) async fn find(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -188,7 +191,8 @@ pub(crate) async fn find(
     Ok(named.filter(Inode::is_top_of_tree))
 }
 
-/// An inner tree counts only for its own quota, so a client could escape the one that an operator has given to the outer tree.
+/// An inner tree counts only for its own quota, so a client could escape the one that an operator
+/// has given to the outer tree.
 async fn check_unlimited(txn: &mut dyn Transaction, parent: InodeId) -> Result<(), MetaError> {
     let tops = limit::load_member(txn, parent).await?.tops;
     match (tops.quota, tops.cache) {

@@ -1,8 +1,8 @@
-//! Removes a directory with everything in it for any user (protocol TR4). The transaction checks each name in the tree as
-//! `unlink` and `rmdir` would, so it removes either all of them or none.
+//! Removes a directory with everything in it for any user (protocol TR4). The transaction checks
+//! each name in the tree as `unlink` and `rmdir` would, so it removes either all of them or none.
 //!
-//! It closes all directories of the tree, and not only the top. Otherwise another user could still move something into
-//! one of them, and the collector would remove that without a check.
+//! It closes all directories of the tree, and not only the top. Otherwise another user could still
+//! move something into one of them, and the collector would remove that without a check.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -60,8 +60,8 @@ impl Operation for RemoveSmallTree {
 /// Directories with their names.
 type Directories = Vec<(NameRequest, Inode)>;
 
-/// Checks that the caller may remove everything below `top`, and returns the directories there. `None` if the tree is too
-/// large.
+/// Checks that the caller may remove everything below `top`, and returns the directories there.
+/// `None` if the tree is too large.
 async fn check_tree(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -70,7 +70,8 @@ async fn check_tree(
     let (mut below, mut unchecked, mut names_left) = (Vec::new(), vec![top.clone()], NAMES_MAX);
     while let Some(directory) = unchecked.pop() {
         snapshots::release_top(txn, ctx, &directory).await?;
-        // Its owner could remove whatever it will get, so a clone is not filled for this (protocol CL3).
+        // Its owner could remove whatever it will get, so a clone is not filled for this
+        // (protocol CL3).
         if permission::check_owner(ctx.identity(), &directory).is_err() {
             view::check_filled(&directory)?;
         }
@@ -88,7 +89,8 @@ async fn check_tree(
     Ok(Some(below))
 }
 
-/// Checks that the caller may list a directory and remove these names from it. Returns the directories among them.
+/// Checks that the caller may list a directory and remove these names from it. Returns the
+/// directories among them.
 async fn check_names(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -103,7 +105,8 @@ async fn check_names(
     }
     for (name, dentry) in names {
         let is_directory = dentry.kind == FileKind::Directory;
-        // The owner of a file matters only with the sticky bit. Otherwise a file that is being written causes no conflict.
+        // The owner of a file matters only with the sticky bit. Otherwise a file that is being
+        // written causes no conflict.
         let mode = if is_directory || directory.mode & STICKY != 0 {
             ReadMode::Serializable
         } else {

@@ -1,8 +1,8 @@
-//! Removes a directory with everything in it (protocol N6). One transaction detaches the directory. The collector
-//! removes the content afterwards with `empty`, some names at a time.
+//! Removes a directory with everything in it (protocol N6). One transaction detaches the directory.
+//! The collector removes the content afterwards with `empty`, some names at a time.
 //!
-//! A directory without a name is closed: names in it can be neither found, created nor moved (`resolve::directory`). So
-//! its content can only get less.
+//! A directory without a name is closed: names in it can be neither found, created nor moved
+//! (`resolve::directory`). So its content can only get less.
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -28,7 +28,8 @@ use crate::{
 
 /// How many names one transaction removes.
 const NAMES: usize = 128;
-/// The most names that one transaction checks. A checkpoint of a thousand ranks with four files each has fewer.
+/// The most names that one transaction checks. A checkpoint of a thousand ranks with four files
+/// each has fewer.
 pub const NAMES_MAX: usize = 4096;
 /// The most directories below the top. Each needs round trips of its own to a remote store.
 pub const DIRECTORIES_MAX: usize = 256;
@@ -78,7 +79,8 @@ pub(crate) async fn find(
     Ok(found)
 }
 
-/// Checks that nothing below `top` is immutable or append-only (protocol N10). A tree that is too large for this is refused.
+/// Checks that nothing below `top` is immutable or append-only (protocol N10). A tree that is too
+/// large for this is refused.
 async fn check_unprotected(txn: &mut dyn Transaction, top: &Inode) -> Result<(), MetaError> {
     let (mut unchecked, mut names_left) = (vec![top.clone()], NAMES_MAX);
     for _ in 0..=DIRECTORIES_MAX {
@@ -106,7 +108,8 @@ async fn check_unprotected(txn: &mut dyn Transaction, top: &Inode) -> Result<(),
     }
 }
 
-/// All names of a directory, or `None` if there are more than `limit`. Conflicts when a name changes meanwhile.
+/// All names of a directory, or `None` if there are more than `limit`. Conflicts when a name
+/// changes meanwhile.
 pub(crate) async fn list(
     txn: &mut dyn Transaction,
     directory: &Inode,
@@ -128,7 +131,8 @@ pub(crate) async fn list(
     }
 }
 
-/// Removes some names from a closed directory, and the directory itself when it is empty. Returns whether it is gone.
+/// Removes some names from a closed directory, and the directory itself when it is empty. Returns
+/// whether it is gone.
 pub async fn empty(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -1,4 +1,5 @@
-//! Full clones that have no name yet, and the hard links in them and in `.snapshots` (protocol CL6).
+//! Full clones that have no name yet, and the hard links in them and in `.snapshots`
+//! (protocol CL6).
 //!
 //! - `CLON` + top -> `Cloning`.
 //! - `CLNP` + top + kind + inode id -> see `Part`.
@@ -29,7 +30,8 @@ pub struct Cloning {
     pub names: u64,
     /// When its last step was made, in nanoseconds since 1970.
     pub alive_ns: u64,
-    /// A restore has begun to change the directory. The names up to this one are in the snapshot too.
+    /// A restore has begun to change the directory. The names up to this one are in the snapshot
+    /// too.
     pub replaced: Option<Vec<u8>>,
 }
 
@@ -42,9 +44,11 @@ impl Versioned for Cloning {
 pub enum Part {
     /// A directory of the clone that is not filled yet. The value is empty.
     Unfilled = 0,
-    /// A directory whose content a restore has to check before it replaces it. The value is the last name that is checked.
+    /// A directory whose content a restore has to check before it replaces it. The value is the
+    /// last name that is checked.
     Unchecked = 1,
-    /// A file of the snapshot that has several names. The value is the id of its copy, little-endian.
+    /// A file of the snapshot that has several names. The value is the id of its copy,
+    /// little-endian.
     Linked = 2,
 }
 

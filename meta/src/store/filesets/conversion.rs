@@ -1,6 +1,8 @@
-//! `FTAB` + fileset -> `Record`: the table to which its files are converted, and how far they are (protocol EC11).
+//! `FTAB` + fileset -> `Record`: the table to which its files are converted, and how far they are
+//! (protocol EC11).
 //!
-//! It is apart from the record of the fileset, so that no operation of a program conflicts with the counting.
+//! It is apart from the record of the fileset, so that no operation of a program conflicts with the
+//! counting.
 
 use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};

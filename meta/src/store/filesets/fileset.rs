@@ -1,5 +1,7 @@
-//! - `FSET` + fileset -> `Fileset`. Each change of one of its inodes reads this for conflict (protocol VO4).
-//! - `FSTA` + fileset -> `State`: what background work has found out. No other operation conflicts with it.
+//! - `FSET` + fileset -> `Fileset`. Each change of one of its inodes reads this for conflict
+//!   (protocol VO4).
+//! - `FSTA` + fileset -> `State`: what background work has found out. No other operation conflicts
+//!   with it.
 
 use std::{ops::Range, time::Duration};
 
@@ -51,7 +53,8 @@ impl Fileset {
         (1..=PAUSE_NS_MAX).contains(&self.pause.end.saturating_sub(now_ns))
     }
 
-    /// How long it takes until another pause may begin, so that pauses take at most a tenth of the time.
+    /// How long it takes until another pause may begin, so that pauses take at most a tenth of the
+    /// time.
     pub fn until_next_pause(&self, now_ns: u64) -> Duration {
         let length = self
             .pause

@@ -29,7 +29,8 @@ pub(super) fn split<const N: usize>(bytes: &[u8]) -> Result<([u64; N], &[u8]), M
     Ok((numbers, rest))
 }
 
-/// The key of a name in a directory. No name has a NUL, so the keys of one name are neighbours, and names keep their order.
+/// The key of a name in a directory. No name has a NUL, so the keys of one name are neighbours, and
+/// names keep their order.
 pub(super) fn name_key(prefix: [u8; 4], name: Name<'_>, numbers: &[u64]) -> Vec<u8> {
     let numbers = numbers.iter().flat_map(|number| number.to_be_bytes());
     let mut bytes = key_of(prefix, &[name.directory.0]);

@@ -4,7 +4,8 @@
 //! - `PSTN` + directory + name + NUL + number of the snapshot -> `SavedName`.
 //! - `PSTL` + number of the snapshot + one of these keys without its number -> nothing.
 //!
-//! A record with the stamp `a` that is saved under `b` belongs to the snapshots above `a` up to `b`.
+//! A record with the stamp `a` that is saved under `b` belongs to the snapshots above `a` up to
+//! `b`.
 
 use std::collections::BTreeMap;
 
@@ -122,7 +123,8 @@ impl Versioned for SavedName {
     const VERSION: u16 = 1;
 }
 
-/// Freezes the top layer of a file that has no writer, and returns the stack for a copy of it (protocol SN5). The caller stores the file.
+/// Freezes the top layer of a file that has no writer, and returns the stack for a copy of it
+/// (protocol SN5). The caller stores the file.
 pub async fn share(txn: &mut dyn Transaction, file: &mut Inode) -> Result<Stack, MetaError> {
     let mut stack = file.stack();
     // An empty file keeps its top, because no copy needs it.
@@ -141,7 +143,8 @@ pub async fn share(txn: &mut dyn Transaction, file: &mut Inode) -> Result<Stack,
     })
 }
 
-/// Saves an inode that is older than a snapshot of its filesets. Returns whether it has changed; the caller stores it then.
+/// Saves an inode that is older than a snapshot of its filesets. Returns whether it has changed;
+/// the caller stores it then.
 pub async fn save_inode(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<bool, MetaError> {
     let newest = fileset::newest(txn, inode.filesets()).await?;
     if inode.rare.membership.stamp >= newest {
@@ -207,8 +210,8 @@ async fn from<T: Versioned>(
         .transpose()
 }
 
-/// The record that counts for a snapshot, if the inode has changed since. Conflicts when it gets other layers (protocol RW4),
-/// because the caller may copy them.
+/// The record that counts for a snapshot, if the inode has changed since. Conflicts when it gets
+/// other layers (protocol RW4), because the caller may copy them.
 pub async fn inode(
     txn: &mut dyn Transaction,
     inode: InodeId,
@@ -285,7 +288,8 @@ pub async fn inodes_of(
         .collect()
 }
 
-/// Passes some records of a removed snapshot on to older ones, or deletes them. Returns whether there were any.
+/// Passes some records of a removed snapshot on to older ones, or deletes them. Returns whether
+/// there were any.
 pub async fn pass_on(
     txn: &mut dyn Transaction,
     env: &common::env::Env,

@@ -3,8 +3,8 @@
 //! - `REFS` + layer + holder -> nothing, or `Merging` for a layer that is being built.
 //! - `SREF` + number of the snapshot + holder -> nothing.
 //!
-//! Invariant: each record of an inode has a reference to each of its layers, unless it is an ordinary file, and to its origin. The
-//! transaction that removes the last one queues the removal.
+//! Invariant: each record of an inode has a reference to each of its layers, unless it is an
+//! ordinary file, and to its origin. The transaction that removes the last one queues the removal.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! - `SNAP` + fileset + number -> nothing. A snapshot exists as long as a directory has it as its origin (`references`).
+//! - `SNAP` + fileset + number -> nothing. A snapshot exists as long as a directory has it as its
+//!   origin (`references`).
 //! - `SNUM` -> the number of the last snapshot of the cluster, little-endian.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
@@ -24,7 +25,8 @@ pub fn clear(txn: &mut dyn Transaction, id: SnapshotId) {
     txn.clear(&key_of(PREFIX, &[id.fileset.0, id.number]));
 }
 
-/// The number of the newest snapshot of a fileset below this number, or 0. Conflicts when that changes.
+/// The number of the newest snapshot of a fileset below this number, or 0. Conflicts when that
+/// changes.
 pub async fn before(
     txn: &mut dyn Transaction,
     fileset: FilesetId,

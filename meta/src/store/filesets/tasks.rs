@@ -1,6 +1,7 @@
 //! `TASK` + lane + time + kind + three numbers -> nothing: background work that is due at a time.
 //!
-//! Each task can be repeated, and checks itself whether it is still needed. Times are rounded up, so that equal tasks get one key.
+//! Each task can be repeated, and checks itself whether it is still needed. Times are rounded up,
+//! so that equal tasks get one key.
 
 use std::time::Duration;
 
@@ -50,7 +51,8 @@ pub enum Task {
     WatchClone(InodeId),
     /// Remove the trash of a directory that is gone for good.
     EmptyTrash(InodeId),
-    /// Count the files of a fileset, and queue those that are to be on another table (protocol EC11).
+    /// Count the files of a fileset, and queue those that are to be on another table
+    /// (protocol EC11).
     Sweep(FilesetId),
     /// Rewrite layers of a file on the table of its fileset.
     Convert(InodeId),

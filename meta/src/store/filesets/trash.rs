@@ -1,8 +1,10 @@
 //! The trash (protocol TS1).
 //!
-//! - `TRSH` + directory + name + NUL + inverted time + inode id -> `TrashEntry`. The last removal of a name comes first.
+//! - `TRSH` + directory + name + NUL + inverted time + inode id -> `TrashEntry`. The last removal
+//!   of a name comes first.
 //! - `TRST` + fileset + time + the key of the entry -> nothing.
-//! - `TRSI` + inode id -> `Saved`, once no session keeps the inode. It has the references of a present record.
+//! - `TRSI` + inode id -> `Saved`, once no session keeps the inode. It has the references of a
+//!   present record.
 //! - `TRSB` + fileset -> the sum of `TrashEntry::bytes`, little-endian.
 
 use kv::{KeyRange, ReadMode, Transaction};

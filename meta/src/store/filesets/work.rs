@@ -1,7 +1,9 @@
-//! `WORK` + fileset + kind + inode id -> what keeps a fileset from having a snapshot now (protocol VO3, SN2).
+//! `WORK` + fileset + kind + inode id -> what keeps a fileset from having a snapshot now
+//! (protocol VO3, SN2).
 //!
-//! Kind 0 is a directory whose entries may lack the fileset. The value is the last name that has it. Kind 1 is a file whose top layer may
-//! still be written. Kind 2 is a directory in which a sweep goes on after that name (EC11), and keeps no snapshot waiting.
+//! Kind 0 is a directory whose entries may lack the fileset. The value is the last name that has
+//! it. Kind 1 is a file whose top layer may still be written. Kind 2 is a directory in which a
+//! sweep goes on after that name (EC11), and keeps no snapshot waiting.
 
 use kv::{KeyRange, ReadMode, Transaction};
 use types::{fileset::FilesetId, id::InodeId};
@@ -48,7 +50,8 @@ pub fn clear_kind(txn: &mut dyn Transaction, fileset: FilesetId, work: Work) {
     txn.clear_range(range_of(PREFIX, &[fileset.0, work as u64]));
 }
 
-/// The kind of the first entry for which a snapshot has to wait. Conflicts when an entry is added meanwhile.
+/// The kind of the first entry for which a snapshot has to wait. Conflicts when an entry is added
+/// meanwhile.
 pub async fn any(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<Option<Work>, MetaError> {
     let [start, end] = [Work::Walk, Work::Sweep].map(|it| key_of(PREFIX, &[fileset.0, it as u64]));
     let items = first(txn, KeyRange::new(start, end), 1, ReadMode::Serializable).await?;

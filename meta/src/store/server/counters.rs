@@ -1,5 +1,6 @@
-//! `CNUM` + shard -> the shard's part of the number of inodes, a little-endian number of 8 bytes. Each server changes only the shard of its
-//! node, so that no key is written by all of them (protocol RO3).
+//! `CNUM` + shard -> the shard's part of the number of inodes, a little-endian number of 8 bytes.
+//! Each server changes only the shard of its node, so that no key is written by all of them
+//! (protocol RO3).
 
 use kv::{KeyRange, ReadMode, Transaction};
 use types::id::NodeId;
@@ -14,7 +15,8 @@ pub fn count_key(node: NodeId) -> [u8; 5] {
     [a, b, c, d, shard]
 }
 
-/// Counts an inode that a server has created (1) or removed (-1). This conflicts with no other transaction.
+/// Counts an inode that a server has created (1) or removed (-1). This conflicts with no other
+/// transaction.
 pub fn count(txn: &mut dyn Transaction, node: NodeId, change: i64) {
     txn.atomic_add(&count_key(node), change);
 }

@@ -1,7 +1,8 @@
-//! `FORM` -> the format of all other keys and values, and the cluster and namespace that they belong to. It is written
-//! together with the root directory and never changes.
+//! `FORM` -> the format of all other keys and values, and the cluster and namespace that they
+//! belong to. It is written together with the root directory and never changes.
 //!
-//! The value is the format (u32), the id of the cluster (u128) and the id of the namespace (u128), all little-endian.
+//! The value is the format (u32), the id of the cluster (u128) and the id of the namespace (u128),
+//! all little-endian.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::id::{ClusterId, NamespaceId};

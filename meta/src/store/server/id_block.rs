@@ -1,6 +1,7 @@
-//! `IBLK` + number of a block of inode ids (big-endian) -> how many ids of the block, from the first one on, had been
-//! given out at the time of the last note (a little-endian number of 8 bytes). So the store knows which inode ids it
-//! has had, whether or not their inodes still exist (ADR 0014).
+//! `IBLK` + number of a block of inode ids (big-endian) -> how many ids of the block, from the
+//! first one on, had been given out at the time of the last note (a little-endian number of 8
+//! bytes). So the store knows which inode ids it has had, whether or not their inodes still exist
+//! (ADR 0014).
 
 use std::collections::BTreeMap;
 
@@ -28,8 +29,9 @@ pub async fn begin(txn: &mut dyn Transaction, block: u64) -> Result<bool, MetaEr
     Ok(true)
 }
 
-/// Stores how many ids of a block were given out. Returns false when the stored number is not `before`, the last one
-/// that this server has noted. The store is another one or an old copy then, and does not know these ids.
+/// Stores how many ids of a block were given out. Returns false when the stored number is not
+/// `before`, the last one that this server has noted. The store is another one or an old copy then,
+/// and does not know these ids.
 pub async fn note(
     txn: &mut dyn Transaction,
     block: u64,

@@ -1,4 +1,5 @@
-//! `BKUP` -> when the newest complete backup was taken: nanoseconds since 1970, a little-endian number of 8 bytes.
+//! `BKUP` -> when the newest complete backup was taken: nanoseconds since 1970, a little-endian
+//! number of 8 bytes.
 
 use kv::{ReadMode, Transaction};
 

@@ -1,4 +1,5 @@
-//! `LEAS` + client (big-endian) -> `Home`: a client that may have leases. **Its write leases end only with this record** (protocol MS9).
+//! `LEAS` + client (big-endian) -> `Home`: a client that may have leases. **Its write leases end
+//! only with this record** (protocol MS9).
 
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,8 @@ pub struct Home {
     pub process: ProcessId,
     /// `FollowRequest::moves` of the request that has brought the client there.
     pub moves: u64,
-    /// The server has ended in order, and the client has given up its leases on names and attributes.
+    /// The server has ended in order, and the client has given up its leases on names and
+    /// attributes.
     pub has_ended: bool,
 }
 

@@ -1,5 +1,6 @@
-//! `MARK` + inode id + kind of unit + process (big-endian) -> nothing: clients of this server may know something of the unit (protocol MS2).
-//! The inode is a directory (kind 0), or the first one of a group (kind 1).
+//! `MARK` + inode id + kind of unit + process (big-endian) -> nothing: clients of this server may
+//! know something of the unit (protocol MS2). The inode is a directory (kind 0), or the first one
+//! of a group (kind 1).
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{

@@ -1,5 +1,5 @@
-//! `PROC` + process (big-endian) -> `Process`: a metadata server that may have granted leases, on a store that several of them share
-//! (protocol MS7 and MS8).
+//! `PROC` + process (big-endian) -> `Process`: a metadata server that may have granted leases, on a
+//! store that several of them share (protocol MS7 and MS8).
 
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,8 @@ pub enum State {
     Live,
     /// It may not. Its clients use their leases until their terms are over.
     Retired,
-    /// It has ended in order, and its clients have given up their leases. They may still have files open.
+    /// It has ended in order, and its clients have given up their leases. They may still have files
+    /// open.
     Ended,
 }
 

@@ -13,7 +13,8 @@ use types::{
 use super::{Judge, Kind, micros, some_of};
 use crate::leader::facts::usual_and_slow;
 
-/// A server that has just started has not sent a report yet, so different releases count only after this time.
+/// A server that has just started has not sent a report yet, so different releases count only after
+/// this time.
 const UPGRADE_NOTE: Duration = Duration::from_secs(10);
 /// An upgrade that takes this long was probably forgotten.
 const UPGRADE_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);

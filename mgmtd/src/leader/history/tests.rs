@@ -7,8 +7,9 @@ use common::env::Env;
 use super::*;
 use crate::state::action::tests::{Fixture, random_step};
 
-/// For random sequences of commands, published one by one or several at once: the changes from any published map lead
-/// to exactly any later one. For maps that were not published there are no changes.
+/// For random sequences of commands, published one by one or several at once: the changes from any
+/// published map lead to exactly any later one. For maps that were not published there are no
+/// changes.
 #[test]
 fn a_delta_leads_from_any_earlier_map_to_the_whole_new_one() {
     let env = Env::seeded(17);

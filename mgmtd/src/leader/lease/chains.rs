@@ -1,4 +1,5 @@
-//! Derives the changes of all chains from what the nodes have reported. This runs without the leader's lock.
+//! Derives the changes of all chains from what the nodes have reported. This runs without the
+//! leader's lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,11 +17,13 @@ use types::{
 use super::heard::Heard;
 use crate::state::{cluster::Cluster, transition};
 
-/// The most chains that change in one log entry: the entry stays below 100 KiB, and the next one follows at once.
+/// The most chains that change in one log entry: the entry stays below 100 KiB, and the next one
+/// follows at once.
 const CHAINS_PER_ENTRY: usize = 1000;
 /// The most resyncs that start together on one node, as sender or as receiver (protocol S7).
 pub(super) const STARTS_MAX: usize = 32;
-/// A resync counts as starting for this long. So one that takes hours does not keep others waiting that have little to do.
+/// A resync counts as starting for this long. So one that takes hours does not keep others waiting
+/// that have little to do.
 pub(super) const START_PERIOD: Duration = Duration::from_secs(5);
 
 /// What follows for the chains.
@@ -187,7 +190,8 @@ impl Planner<'_> {
         Some(transition::with_equal_targets(chain, new, &are_equal))
     }
 
-    /// Returns until when a chain waits for the rest of its last serving set, if a part of it has returned.
+    /// Returns until when a chain waits for the rest of its last serving set, if a part of it has
+    /// returned.
     fn waits_for_set(
         &mut self,
         chain: &Chain,
@@ -207,7 +211,8 @@ impl Planner<'_> {
         (self.now < until && !alive.all(|is_alive| is_alive)).then_some(until)
     }
 
-    /// Counts the resync that begins with this change, unless one of its nodes has too many. True if none begins.
+    /// Counts the resync that begins with this change, unless one of its nodes has too many. True
+    /// if none begins.
     fn may_start_resync(&mut self, old: &Chain, new: &Chain) -> bool {
         let syncing = new
             .targets

@@ -1,7 +1,8 @@
 //! When a process gets the id of a node (protocol M13, ADR 0077).
 //!
-//! A process with the lock of the holder gets it at once, because the holder has ended. Any other one may run beside the holder, on a
-//! copy of its data. It waits until the node is silent and was declared failed, so the two never have a lease at the same time.
+//! A process with the lock of the holder gets it at once, because the holder has ended. Any other
+//! one may run beside the holder, on a copy of its data. It waits until the node is silent and was
+//! declared failed, so the two never have a lease at the same time.
 
 use std::collections::VecDeque;
 
@@ -26,11 +27,13 @@ const BOOTS_REMEMBERED: usize = 16;
 /// What a leader remembers about the processes of one node.
 #[derive(Debug, Default)]
 pub(super) struct Processes {
-    /// The last ones, newest first by their first requests. This decides while the map names no holder.
+    /// The last ones, newest first by their first requests. This decides while the map names no
+    /// holder.
     boots: VecDeque<BootId>,
     /// The last claim that went into the log, and when.
     proposed: Option<(Claim, Instant)>,
-    /// The holder that a claim in the log replaces although it may still run, and until when it is refused.
+    /// The holder that a claim in the log replaces although it may still run, and until when it is
+    /// refused.
     leaving: Option<(Option<NodeHolder>, Instant)>,
 }
 
@@ -49,8 +52,8 @@ fn claimed_node<'a>(claim: &Claim, cluster: &'a Cluster) -> Option<&'a Node> {
     (node.kind == claim.kind && node.kind != NodeKind::Mgmtd).then_some(node)
 }
 
-/// Whether the sender was answered before, and the map has another address. Then another process has registered since, perhaps under an
-/// earlier leader.
+/// Whether the sender was answered before, and the map has another address. Then another process
+/// has registered since, perhaps under an earlier leader.
 fn has_lost_its_address(heartbeat: &Heartbeat, routing: &RoutingInfo) -> bool {
     let is_own = |it: &String| {
         heartbeat
@@ -124,7 +127,8 @@ impl LeaseTable {
         }
     }
 
-    /// Whether the last heartbeat of a node was the first one of its process. It can be a late one of a dead process.
+    /// Whether the last heartbeat of a node was the first one of its process. It can be a late one
+    /// of a dead process.
     fn has_just_begun(&self, node: NodeId) -> bool {
         self.heard
             .nodes
@@ -155,7 +159,8 @@ impl LeaseTable {
             None if heartbeat.kind == NodeKind::Mgmtd || self.has_just_begun(node) => false,
             None => self.has_successor(node, boot) || has_lost_its_address(heartbeat, routing),
         };
-        // Its reports could let a target serve, and would then count for the data of the other process.
+        // Its reports could let a target serve, and would then count for the data of the other
+        // process.
         let leaving = self.processes.get(&node).and_then(|it| it.leaving);
         let is_leaving = leaving.is_some_and(|(it, until)| it == holder && now < until);
         if !is_replaced && !is_leaving {

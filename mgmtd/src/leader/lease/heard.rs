@@ -1,4 +1,5 @@
-//! What all nodes have reported to the leader. A copy shares the reports about targets, so it can be made while heartbeats wait.
+//! What all nodes have reported to the leader. A copy shares the reports about targets, so it can
+//! be made while heartbeats wait.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -70,7 +71,8 @@ impl Heard {
             .get(&target)
     }
 
-    /// Returns when a node was last heard from. If never, it could have been when this leader began.
+    /// Returns when a node was last heard from. If never, it could have been when this leader
+    /// began.
     pub(super) fn last_heard(&self, node: NodeId) -> Instant {
         let lease = self.nodes.get(&node);
         lease.map_or(self.began, |lease| lease.renewed)
@@ -110,7 +112,8 @@ impl Heard {
         .collect()
     }
 
-    /// Returns the nodes that run again and are not taken back yet, with the rest of their pauses (M12).
+    /// Returns the nodes that run again and are not taken back yet, with the rest of their pauses
+    /// (M12).
     pub(crate) fn held_back(&self, now: Instant) -> BTreeMap<NodeId, Duration> {
         let running = self
             .nodes
@@ -128,7 +131,8 @@ impl Heard {
             .collect()
     }
 
-    /// Returns the targets that count as Offline because the target that would resync them cannot reach them.
+    /// Returns the targets that count as Offline because the target that would resync them cannot
+    /// reach them.
     pub(crate) fn unreachable_targets(&self, routing: &RoutingInfo) -> Vec<TargetId> {
         let reported = self.nodes.values().flat_map(|lease| &lease.cut_off);
         let mut unreachable: Vec<TargetId> = reported
@@ -194,8 +198,8 @@ impl Heard {
         routing.targets.values().filter_map(open).collect()
     }
 
-    /// Returns whether `target` does not serve, and the last serving target of its chain, which would resync it, cannot
-    /// reach it.
+    /// Returns whether `target` does not serve, and the last serving target of its chain, which
+    /// would resync it, cannot reach it.
     pub(super) fn is_unreachable(
         &self,
         routing: &RoutingInfo,
@@ -212,7 +216,8 @@ impl Heard {
             .is_some_and(|lease| lease.cut_off.contains(&target.id))
     }
 
-    /// Returns the local state of a target that is valid now, or the time at which it will be known at the latest.
+    /// Returns the local state of a target that is valid now, or the time at which it will be known
+    /// at the latest.
     pub(super) fn local_state(
         &self,
         now: Instant,
@@ -228,9 +233,9 @@ impl Heard {
             return Ok(LocalState::Offline);
         };
         match lease.targets.get(&id).map(|known| known.state) {
-            // The target was open before it knew that it is out of service. It may come back only when it has seen
-            // that. Otherwise it could be taken into the chain at one version while it still uses another one, leave,
-            // and be taken in again.
+            // The target was open before it knew that it is out of service. It may come back only
+            // when it has seen that. Otherwise it could be taken into the chain at one version
+            // while it still uses another one, leave, and be taken in again.
             Some(Some((_, version)))
                 if public == PublicState::Offline && version < chain.version =>
             {
@@ -264,7 +269,8 @@ impl Heard {
         reported.collect()
     }
 
-    /// Returns whether a target has rebuilt its shards for the present version of its chain (protocol EC8).
+    /// Returns whether a target has rebuilt its shards for the present version of its chain
+    /// (protocol EC8).
     pub(crate) fn is_rebuilt(
         &self,
         routing: &RoutingInfo,
@@ -290,11 +296,13 @@ impl Heard {
         deleted.map(|(id, _)| *id).collect()
     }
 
-    /// Returns the space of the nodes that are alive, and what else they have reported, without the states of targets.
+    /// Returns the space of the nodes that are alive, and what else they have reported, without the
+    /// states of targets.
     pub(crate) fn space(&self, now: Instant, cluster: &Cluster) -> SpaceReply {
         let mut reply = SpaceReply::default();
         // The number of targets is not used: a chain has one more while one of them is replaced.
-        // The typical chain counts, so that a replica that an operator adds to one chain does not shrink the whole cluster.
+        // The typical chain counts, so that a replica that an operator adds to one chain does not
+        // shrink the whole cluster.
         let chains = cluster
             .routing
             .chains

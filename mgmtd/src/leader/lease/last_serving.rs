@@ -1,6 +1,8 @@
-//! When a chain waits instead of changing, so that the loss of writes on one disk does not spread (protocol DU5, OP16, ADR 0054).
+//! When a chain waits instead of changing, so that the loss of writes on one disk does not spread
+//! (protocol DU5, OP16, ADR 0054).
 //!
-//! Targets that die together must all get into the last serving set, and must be compared before one of them serves again.
+//! Targets that die together must all get into the last serving set, and must be compared before
+//! one of them serves again.
 
 use common::env::Instant;
 use types::{
@@ -13,8 +15,9 @@ use types::{
 use super::heard::Heard;
 
 impl Heard {
-    /// Returns whether a serving target was closed or has failed, and none of the targets that would continue without it has been heard
-    /// from since. These may have just died. That is known when they are declared failed.
+    /// Returns whether a serving target was closed or has failed, and none of the targets that
+    /// would continue without it has been heard from since. These may have just died. That is known
+    /// when they are declared failed.
     pub(super) fn waits_for_others(
         &self,
         now: Instant,
@@ -47,7 +50,8 @@ impl Heard {
         !heard.is_empty() && heard.iter().all(|renewed| *renewed <= since)
     }
 
-    /// Returns whether two targets that have served last have the same chunks (S6). They get no update until one of them serves.
+    /// Returns whether two targets that have served last have the same chunks (S6). They get no
+    /// update until one of them serves.
     pub(super) fn are_equal(
         &self,
         routing: &RoutingInfo,

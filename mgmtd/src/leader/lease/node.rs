@@ -47,7 +47,8 @@ pub(super) struct NodeLease {
 /// What is known about a target.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
-    /// The reported state, and the version of the chain that it is for. `None` if no report was for the version of its time.
+    /// The reported state, and the version of the chain that it is for. `None` if no report was for
+    /// the version of its time.
     pub(super) state: Option<(LocalState, ChainVersion)>,
     /// Since when the node reports it as Offline.
     pub(super) down: Option<Instant>,
@@ -116,7 +117,8 @@ impl NodeLease {
         true
     }
 
-    /// Takes what a heartbeat reports. Returns whether a state has changed, or the version that it belongs to.
+    /// Takes what a heartbeat reports. Returns whether a state has changed, or the version that it
+    /// belongs to.
     pub(super) fn renew(
         &mut self,
         now: Instant,

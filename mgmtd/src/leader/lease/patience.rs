@@ -1,7 +1,9 @@
-//! When a silent node is declared failed, and when one that returns is taken back (protocol M11, M12).
+//! When a silent node is declared failed, and when one that returns is taken back
+//! (protocol M11, M12).
 //!
-//! A wrong decision causes work: chains change, and targets are resynced. In an overloaded cluster that makes more heartbeats late.
-//! Waiting is always safe, because a node without a lease answers no request. It only makes programs wait.
+//! A wrong decision causes work: chains change, and targets are resynced. In an overloaded cluster
+//! that makes more heartbeats late. Waiting is always safe, because a node without a lease answers
+//! no request. It only makes programs wait.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -68,7 +70,8 @@ impl Patience {
         self.doubt(now, "this manager was not certain to lead for a moment");
     }
 
-    /// Suspects an overload or the network if more than a third of the storage nodes are late. One rack of three is not enough.
+    /// Suspects an overload or the network if more than a third of the storage nodes are late. One
+    /// rack of three is not enough.
     pub(super) fn look_at_all(&mut self, now: Instant, heard: &Heard, cluster: &Cluster) {
         let (mut all, mut affected, mut answering) = (0, 0, 0);
         for node in cluster.alive_storage() {

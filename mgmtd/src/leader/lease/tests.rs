@@ -268,7 +268,8 @@ async fn a_report_about_an_older_chain_version_is_ignored() {
     }
     world.at(2500).decide();
     assert_eq!(world.states(), [Offline, Serving, Serving]);
-    // The node returns without having seen the new map. Its report is about the old version of the chain.
+    // The node returns without having seen the new map. Its report is about the old version of the
+    // chain.
     world
         .report_at(1, 1, LocalState::UpToDate, ChainVersion(1))
         .unwrap();
@@ -525,8 +526,8 @@ async fn a_waiting_target_waits_until_the_resync_of_another_ends() {
     assert!(!world.report(1, LocalState::UpToDate).unwrap().news);
 }
 
-/// The simulation found a chain that changed endlessly: the target was taken into the chain before it knew that it was
-/// out of service, was reopened because it had missed that, and so on.
+/// The simulation found a chain that changed endlessly: the target was taken into the chain before
+/// it knew that it was out of service, was reopened because it had missed that, and so on.
 #[tokio::test(start_paused = true)]
 async fn a_target_that_is_out_comes_back_only_when_it_has_seen_that() {
     let mut world = World::settled();
@@ -598,7 +599,8 @@ async fn a_target_that_steps_down_while_all_others_die_belongs_to_the_last_servi
     assert_eq!(world.states(), [Serving, Offline, Offline]);
 }
 
-/// OP16. Found by the seeds 22234, 26367 and 27548 of `--access`: the chain continued with only a disk that had just been lost.
+/// OP16. Found by the seeds 22234, 26367 and 27548 of `--access`: the chain continued with only a
+/// disk that had just been lost.
 #[tokio::test(start_paused = true)]
 async fn a_restarted_node_that_reports_no_target_yet_stays_until_another_one_was_heard() {
     let mut world = World::settled();

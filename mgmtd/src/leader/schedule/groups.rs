@@ -1,4 +1,5 @@
-//! The steps for a member of a group in which no target serves (protocol EC8). Each target that waits there rebuilds the shards by itself.
+//! The steps for a member of a group in which no target serves (protocol EC8). Each target that
+//! waits there rebuilds the shards by itself.
 //!
 //! | the chain | and | step |
 //! | --- | --- | --- |
@@ -18,7 +19,8 @@ use types::{
 use super::{Planner, moves::missing, unavailable};
 use crate::state::{cluster::Cluster, command::Step, jobs::Move};
 
-/// The last targets of the members that serve, and have more than one without a move. An operator has added these (protocol EC12).
+/// The last targets of the members that serve, and have more than one without a move. An operator
+/// has added these (protocol EC12).
 pub(super) fn surplus(cluster: &Cluster) -> impl Iterator<Item = (&Chain, TargetId)> {
     let chains = cluster
         .routing

@@ -35,7 +35,8 @@ impl Planner<'_> {
         leaving
     }
 
-    /// Whether a disk is too full even without the targets that are leaving, and those whose data is not deleted yet.
+    /// Whether a disk is too full even without the targets that are leaving, and those whose data
+    /// is not deleted yet.
     fn is_overfull(&self, at: Location) -> bool {
         let (jobs, targets) = (&self.cluster.jobs, &self.cluster.routing.targets);
         let moving = jobs
@@ -58,7 +59,8 @@ impl Planner<'_> {
         })
     }
 
-    /// The largest target of a disk for which another node has space. Chains that lack a target are left to self-healing.
+    /// The largest target of a disk for which another node has space. Chains that lack a target are
+    /// left to self-healing.
     fn largest_movable(&self, at: Location) -> Option<TargetId> {
         let routing = &self.cluster.routing;
         let is_free = |target: &&Target| {

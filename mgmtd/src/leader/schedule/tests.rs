@@ -226,7 +226,8 @@ impl Model {
         steps
     }
 
-    /// Continues until nothing happens any more. No chain may lose a replica, except for a rotation.
+    /// Continues until nothing happens any more. No chain may lose a replica, except for a
+    /// rotation.
     pub(crate) fn run(&mut self) {
         for _ in 0..10_000 {
             let before = self.cluster.routing.clone();
@@ -564,7 +565,8 @@ fn a_quiet_cluster_fills_a_new_node_and_restores_the_order_of_its_chains() {
     );
 }
 
-/// OP2 and OP3, for every state of a chain of three with a move, every set of targets in trouble, and with a cancel.
+/// OP2 and OP3, for every state of a chain of three with a move, every set of targets in trouble,
+/// and with a cancel.
 #[test]
 fn no_step_of_a_move_takes_a_needed_replica_away() {
     let mut begun = Model::new(4, 1, 0).with_chains(1, 3);

@@ -306,7 +306,8 @@ pub(crate) fn expel(cluster: &mut Cluster, name: &str) -> Result<(Change, Acted)
     }
     let next = next(cluster);
     let removed = cluster.access.remove(key, next);
-    // Clients must not ask it any more. A storage node stays in the map with its targets, but gets no lease.
+    // Clients must not ask it any more. A storage node stays in the map with its targets, but gets
+    // no lease.
     if let Some(Principal {
         role: Role::Meta | Role::Mover,
         node: Some(node),

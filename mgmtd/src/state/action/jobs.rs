@@ -1,4 +1,5 @@
-//! Changes of jobs: those that operators make, and the steps of the scheduler (protocol OP1 to OP5).
+//! Changes of jobs: those that operators make, and the steps of the scheduler
+//! (protocol OP1 to OP5).
 
 use types::{
     access::Role,
@@ -331,7 +332,8 @@ fn begin(cluster: &mut Cluster, job: JobId, old: TargetId, to: Location) -> Resu
     let new = add_target(cluster, chain, to)?.target;
     let old_one = Some(old).filter(|_| !stays_on_node);
     if let Some(changed) = cluster.routing_mut().chains.get_mut(&chain) {
-        // The new target gets the place of the old one, so that heads and sources stay even. The version has just risen.
+        // The new target gets the place of the old one, so that heads and sources stay even. The
+        // version has just risen.
         let with_new = |id| {
             if id == old {
                 vec![Some(new), old_one]

@@ -60,7 +60,8 @@ fn role_of(kind: NodeKind) -> Option<Role> {
         .find(|role| role.node_kind() == Some(kind))
 }
 
-/// The entry that a server gets with this key. `None` if it has one, if the key was removed, or if the cluster is not open.
+/// The entry that a server gets with this key. `None` if it has one, if the key was removed, or if
+/// the cluster is not open.
 pub(crate) fn entry_to_enroll(
     cluster: &Cluster,
     node: NodeId,
@@ -110,7 +111,8 @@ pub(crate) fn keyless_servers(cluster: &Cluster) -> Vec<Keyless> {
         let state = if has_failed { " (failed)" } else { "" };
         Some(Keyless {
             description: format!("{role} {} at {address}{state}", node.id),
-            // Other servers need no lease. They would never learn that the cluster is protected, and serve everyone.
+            // Other servers need no lease. They would never learn that the cluster is protected,
+            // and serve everyone.
             is_needed: !has_failed || node.kind != NodeKind::Storage,
         })
     };
@@ -150,7 +152,8 @@ pub(crate) fn set_admission(
     decide(cluster, policy, is_stricter)
 }
 
-/// Replaces the policy. If the new one is stricter, a server gets no new lease until it has confirmed it.
+/// Replaces the policy. If the new one is stricter, a server gets no new lease until it has
+/// confirmed it.
 fn decide(
     cluster: &mut Cluster,
     policy: Policy,

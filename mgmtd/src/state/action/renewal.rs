@@ -1,5 +1,5 @@
-//! The three steps in which a server replaces its key (protocol AU5): an operator asks for it, the server names its new
-//! key, and the server uses it.
+//! The three steps in which a server replaces its key (protocol AU5): an operator asks for it, the
+//! server names its new key, and the server uses it.
 
 use types::access::{PublicKey, Role};
 

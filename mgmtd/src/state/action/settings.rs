@@ -13,7 +13,8 @@ const SETTINGS_MAX: usize = 4096;
 /// The longest key or value.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// Sets or removes a setting. The servers check its meaning, because they may know keys that this manager does not.
+/// Sets or removes a setting. The servers check its meaning, because they may know keys that this
+/// manager does not.
 pub(super) fn configure(
     cluster: &mut Cluster,
     key: &SettingKey,

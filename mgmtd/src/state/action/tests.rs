@@ -1,4 +1,5 @@
-//! Tests each action by itself, and all actions in random order. Every invariant is checked after every entry.
+//! Tests each action by itself, and all actions in random order. Every invariant is checked after
+//! every entry.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,7 +34,8 @@ fn location(node: u32) -> Location {
 }
 
 impl Fixture {
-    /// Five storage nodes, one metadata server (node 9), and one chain over the first nodes, all opened.
+    /// Five storage nodes, one metadata server (node 9), and one chain over the first nodes, all
+    /// opened.
     pub(crate) fn new(replicas: u32) -> Self {
         let mut fixture = Self {
             cluster: Cluster::default(),
@@ -357,8 +359,8 @@ fn no_chain_rotates_while_a_replica_is_missing() {
     assert!(fixture.act(rotate).is_ok());
 }
 
-/// For all orders of up to four targets: every order can be reached from every other one by moving targets to the end,
-/// in fewer steps than there are targets.
+/// For all orders of up to four targets: every order can be reached from every other one by moving
+/// targets to the end, in fewer steps than there are targets.
 #[test]
 fn rotation_reaches_every_order() {
     fn orders(targets: &[TargetId]) -> Vec<Vec<TargetId>> {
@@ -534,7 +536,8 @@ fn only_managers_are_forgotten() {
     assert_eq!(fixture.apply(&forget(201)), Outcome::Done(version));
 }
 
-/// Does anything that an operator or a node can do. Returns whether it was an action that was accepted.
+/// Does anything that an operator or a node can do. Returns whether it was an action that was
+/// accepted.
 pub(crate) fn random_step(env: &Env, fixture: &mut Fixture) -> Option<bool> {
     let newest = fixture.cluster.next_target;
     let target = 1 + env.random_below(newest);

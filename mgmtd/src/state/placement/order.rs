@@ -1,8 +1,8 @@
 //! Orders the members of new chains, so that heads and sources are even.
 //!
-//! The head takes the writes of clients. The *source* of a member is the last of the others: it sends the resync when that
-//! member returns. Each chain in turn gets its best order. At first some noise is added, so that the search leaves local
-//! minima.
+//! The head takes the writes of clients. The *source* of a member is the last of the others: it
+//! sends the resync when that member returns. Each chain in turn gets its best order. At first some
+//! noise is added, so that the search leaves local minima.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tests every chain of up to four targets with every public and every local state, without sampling.
+//! Tests every chain of up to four targets with every public and every local state, without
+//! sampling.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +61,8 @@ fn lookup(local: &Locals) -> impl Fn(TargetId) -> LocalState {
     |target| local[usize::try_from(target.0).unwrap() - 1]
 }
 
-/// The sums of versions of the four targets: the highest is neither first nor last, and two are equal.
+/// The sums of versions of the four targets: the highest is neither first nor last, and two are
+/// equal.
 fn sum(target: TargetId) -> u64 {
     [5, 9, 9, 7][usize::try_from(target.0).unwrap() - 1]
 }
@@ -75,8 +77,8 @@ fn every_change_keeps_the_invariants_and_changes_end() {
     for_every_case(|chain, local| {
         cases += 1;
         let mut current = chain.clone();
-        // The same local states change a chain at most twice: a target that leaves service stays out for one evaluation
-        // before it can be resynced. Then nothing changes any more.
+        // The same local states change a chain at most twice: a target that leaves service stays
+        // out for one evaluation before it can be resynced. Then nothing changes any more.
         for _ in 0..3 {
             let Some(new) = evaluate(&current, &lookup(local), &sum) else {
                 return;

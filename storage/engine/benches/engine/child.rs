@@ -1,5 +1,5 @@
-//! Child processes of the benchmark: one fills a disk and ends without closing it, as in a crash; the other opens a
-//! disk with memory that was not used before.
+//! Child processes of the benchmark: one fills a disk and ends without closing it, as in a crash;
+//! the other opens a disk with memory that was not used before.
 
 use std::{
     fs::File,
@@ -33,9 +33,11 @@ pub(crate) const FLAG: &str = "--child";
 const DEPTH: u32 = 256;
 /// Bytes that are kept at the start of a small slot: more than its content takes.
 const KEPT_BYTES: u64 = 8192;
-/// After this many chunks of one writer, the engine measures the free space again. It does not know what was freed in its slots.
+/// After this many chunks of one writer, the engine measures the free space again. It does not know
+/// what was freed in its slots.
 const MEASURE_EVERY: u32 = 64;
-/// If space cannot be freed, the chunks use at most this fraction of it, because other work uses the same disk.
+/// If space cannot be freed, the chunks use at most this fraction of it, because other work uses
+/// the same disk.
 const SPACE_PARTS: u64 = 2;
 /// The configured capacity. The slots are mostly empty, so their total size may exceed the disk.
 const CAPACITY_BYTES: u64 = 1 << 50;
@@ -148,8 +150,8 @@ async fn open(env: &Env, disk: PathBuf) -> Result<Value, Failure> {
     Ok(json!({ "seconds": seconds, "grown_bytes": grown }))
 }
 
-/// Creates chunks and frees the space of their slots that the content does not use. A record costs the same, and a
-/// million chunks fit on an ordinary disk.
+/// Creates chunks and frees the space of their slots that the content does not use. A record costs
+/// the same, and a million chunks fit on an ordinary disk.
 struct Builder {
     creator: Creator,
     /// The directory of the disk, if space can be freed there.
@@ -173,7 +175,8 @@ impl Work for Builder {
     }
 }
 
-/// Frees the space of a chunk's slot behind its content. `docs/internals/format/disk.md` describes the location of slots.
+/// Frees the space of a chunk's slot behind its content. `docs/internals/format/disk.md` describes
+/// the location of slots.
 fn punch(engine: &Engine, key: ChunkKey, disk: &Path) -> io::Result<()> {
     for position in engine.positions(key) {
         let file = disk.join("groups").join(format!("{}.dat", position.group));

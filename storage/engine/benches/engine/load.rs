@@ -1,7 +1,7 @@
 //! The load on the engine.
 //!
-//! Each writing task has its own chunks, because the replica serializes the updates of a chunk. An update is complete
-//! when it is acknowledged, and therefore durable, and committed.
+//! Each writing task has its own chunks, because the replica serializes the updates of a chunk. An
+//! update is complete when it is acknowledged, and therefore durable, and committed.
 
 use std::{
     path::Path,

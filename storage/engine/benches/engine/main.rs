@@ -1,10 +1,10 @@
-//! Measures the speed of one disk through the engine and compares it with fio on the same disk: `cargo bench -p
-//! penstock-engine`.
+//! Measures the speed of one disk through the engine and compares it with fio on the same disk:
+//! `cargo bench -p penstock-engine`.
 //!
-//! Measurements vary, so the engine and fio alternate for several rounds, and the result is the median of the ratios.
-//! Invariants: fio runs only while no engine is open, so that background work of one never slows down the other. A
-//! result never fails the run; it is printed next to its goal. All files are in one directory, which is removed at the
-//! end, also after an error or a signal.
+//! Measurements vary, so the engine and fio alternate for several rounds, and the result is the
+//! median of the ratios. Invariants: fio runs only while no engine is open, so that background work
+//! of one never slows down the other. A result never fails the run; it is printed next to its goal.
+//! All files are in one directory, which is removed at the end, also after an error or a signal.
 #![warn(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 
 mod child;

@@ -1,4 +1,5 @@
-//! The command line of the benchmark. It is parsed by hand, because only the program `penstock` depends on clap.
+//! The command line of the benchmark. It is parsed by hand, because only the program `penstock`
+//! depends on clap.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -72,7 +73,8 @@ impl Options {
         } else {
             0
         };
-        // Space for the file of fio, for the chunks, and for as many replaced chunks that are not free yet.
+        // Space for the file of fio, for the chunks, and for as many replaced chunks that are not
+        // free yet.
         (4 * self.size).max(records)
     }
 }

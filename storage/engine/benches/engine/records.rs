@@ -1,10 +1,12 @@
-//! Measures a disk with many chunks: the memory that they take, and the time to open the disk after a crash.
+//! Measures a disk with many chunks: the memory that they take, and the time to open the disk after
+//! a crash.
 //!
-//! A million chunks of full size would take a terabyte. So there are two disks: one with many chunks of 4 KiB, and one
-//! with fewer chunks of full size. The memory of the chunks is the growth of a process that opens the disk, minus the
-//! growth for an empty disk. For the large chunks, the growth for half of them is subtracted instead; otherwise caches
-//! would be counted as records. This still includes a fixed amount that the record store buffers before writing, so
-//! that row has no goal.
+//! A million chunks of full size would take a terabyte. So there are two disks: one with many
+//! chunks of 4 KiB, and one with fewer chunks of full size. The memory of the chunks is the growth
+//! of a process that opens the disk, minus the growth for an empty disk. For the large chunks, the
+//! growth for half of them is subtracted instead; otherwise caches would be counted as records.
+//! This still includes a fixed amount that the record store buffers before writing, so that row has
+//! no goal.
 
 use std::process::Stdio;
 
@@ -21,7 +23,8 @@ use super::{
     options::Options,
 };
 
-/// How often a closed disk is opened. The result is the median, because memory allocation differs between processes.
+/// How often a closed disk is opened. The result is the median, because memory allocation differs
+/// between processes.
 const OPENINGS: usize = 5;
 /// The memory is reported for this many chunks.
 const CHUNKS: f64 = 1e6;
@@ -104,7 +107,8 @@ pub(crate) async fn measure(bench: &Bench) -> Result<Vec<Row>, Failure> {
     ])
 }
 
-/// Fills a disk, ends the process without closing it, and then opens it several times with an empty page cache.
+/// Fills a disk, ends the process without closing it, and then opens it several times with an empty
+/// page cache.
 async fn see(bench: &Bench, chunks: u32, length: u32) -> Result<Seen, Failure> {
     bench.progress(&format!("a disk with {chunks} chunks of {length} bytes"));
     let disk = bench.dir.join(format!("records-{chunks}"));
@@ -127,7 +131,8 @@ async fn see(bench: &Bench, chunks: u32, length: u32) -> Result<Seen, Failure> {
         };
         opened.push(start(Task::Open { disk: disk.clone() }, freed).await?);
     }
-    // The disk is removed at the end of the benchmark. That takes minutes if the file system discards freed blocks.
+    // The disk is removed at the end of the benchmark. That takes minutes if the file system
+    // discards freed blocks.
     let all = |name| -> Result<Vec<f64>, Failure> {
         opened.iter().map(|report| number(report, name)).collect()
     };
@@ -151,7 +156,8 @@ fn number(report: &Value, name: &str) -> Result<f64, Failure> {
 enum Freed {
     /// Keeps it for a while, like servers do.
     Kept,
-    /// Returns it to the system at once, which takes time. Otherwise it would be counted as memory of records.
+    /// Returns it to the system at once, which takes time. Otherwise it would be counted as memory
+    /// of records.
     GivenBack,
 }
 

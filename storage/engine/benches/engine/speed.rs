@@ -129,8 +129,8 @@ fn group_files(bench: &Bench) -> Result<Vec<PathBuf>, Failure> {
     Ok(files.collect::<io::Result<_>>()?)
 }
 
-/// Measures the engine and fio. The order alternates from round to round, because the second one may find data in a
-/// cache below a virtual disk.
+/// Measures the engine and fio. The order alternates from round to round, because the second one
+/// may find data in a cache below a virtual disk.
 async fn read_in_turn(
     bench: &Bench,
     length: u32,
@@ -200,7 +200,8 @@ impl Writes {
     }
 }
 
-/// Writes new chunks to a new disk, repeatedly until the time has passed, so that the space of one data set is enough.
+/// Writes new chunks to a new disk, repeatedly until the time has passed, so that the space of one
+/// data set is enough.
 pub(crate) async fn new_chunks(bench: &Bench) -> Result<Vec<Row>, Failure> {
     let mut writes = Writes::new(
         FioFiles::New,

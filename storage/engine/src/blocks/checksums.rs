@@ -1,11 +1,12 @@
 //! Checksums of blocks, and how they combine to the checksum of the whole content.
 //!
-//! Content is hashed once, block by block. The checksum of the whole content is computed from those of its blocks. With
-//! the tables below this costs a few nanoseconds per block instead of another pass over the bytes; the general
-//! `crc32c_combine` takes microseconds.
+//! Content is hashed once, block by block. The checksum of the whole content is computed from those
+//! of its blocks. With the tables below this costs a few nanoseconds per block instead of another
+//! pass over the bytes; the general `crc32c_combine` takes microseconds.
 //!
-//! Appending `n` bytes to some content multiplies its CRC by x^(8n) modulo the polynomial. This map is linear, so four
-//! tables of 256 entries can apply it. There is one such set of tables for each power of two.
+//! Appending `n` bytes to some content multiplies its CRC by x^(8n) modulo the polynomial. This map
+//! is linear, so four tables of 256 entries can apply it. There is one such set of tables for each
+//! power of two.
 
 use std::{
     ops::Deref,
@@ -26,7 +27,8 @@ type ShiftTable = [[u32; 256]; 4];
 static SHIFTS: LazyLock<Vec<ShiftTable>> = LazyLock::new(|| (0..LEVELS).map(shift_table).collect());
 
 fn shift_table(level: usize) -> ShiftTable {
-    // Combining with a checksum of 0 yields the linear map alone. Its images of single bits determine the whole map.
+    // Combining with a checksum of 0 yields the linear map alone. Its images of single bits
+    // determine the whole map.
     let image: Vec<u32> = (0..32)
         .map(|bit| Checksum(1 << bit).combine(Checksum(0), 1 << level).0)
         .collect();
@@ -56,14 +58,15 @@ fn shift_by(crc: u32, length: u32) -> u32 {
     needed.fold(crc, |crc, (_, table)| shift(crc, table))
 }
 
-/// The checksum of two adjacent pieces of content: `first`, and `next`, which has `length` bytes and at most one block.
+/// The checksum of two adjacent pieces of content: `first`, and `next`, which has `length` bytes
+/// and at most one block.
 pub(crate) fn append_block(first: Checksum, next: Checksum, length: u32) -> Checksum {
     assert!(length <= BLOCK_BYTES);
     Checksum(shift_by(first.0, length) ^ next.0)
 }
 
-/// The checksum of the whole content after a part of it has changed from checksum `old` to `new`. `after` bytes follow
-/// that part. The length of the content does not change.
+/// The checksum of the whole content after a part of it has changed from checksum `old` to `new`.
+/// `after` bytes follow that part. The length of the content does not change.
 pub(crate) fn replace_block(whole: Checksum, old: Checksum, new: Checksum, after: u32) -> Checksum {
     Checksum(whole.0 ^ shift_by(old.0 ^ new.0, after))
 }
@@ -84,9 +87,9 @@ pub(crate) fn of_whole(blocks: &[Checksum], length: u32) -> Checksum {
     })
 }
 
-/// A payload that was hashed block by block when it was received, so that its bytes need not be hashed again. These
-/// checksums are the ones stored with the bytes. If the memory is damaged afterwards, they no longer match and the
-/// damage is detected.
+/// A payload that was hashed block by block when it was received, so that its bytes need not be
+/// hashed again. These checksums are the ones stored with the bytes. If the memory is damaged
+/// afterwards, they no longer match and the damage is detected.
 #[derive(Clone, Debug)]
 pub struct Hashed {
     bytes: SharedBuf,

@@ -1,15 +1,16 @@
 //! Repairs a disk.
 //!
-//! A repair with `DropDamaged` loses data: it drops versions that cannot be read. If the chain has another serving
-//! replica, a resync restores them. If this is the last replica of the chain, they are lost permanently: files then
-//! read as zeros there, or are shorter. A damaged committed version is kept while an intact pending version exists: the
-//! chain completes the pending version first, and after that the damaged one is no longer needed.
+//! A repair with `DropDamaged` loses data: it drops versions that cannot be read. If the chain has
+//! another serving replica, a resync restores them. If this is the last replica of the chain, they
+//! are lost permanently: files then read as zeros there, or are shorter. A damaged committed
+//! version is kept while an intact pending version exists: the chain completes the pending version
+//! first, and after that the damaged one is no longer needed.
 //!
-//! A safe repair loses nothing: it replays the log into the records, as every opening does, and removes unreferenced
-//! files.
+//! A safe repair loses nothing: it replays the log into the records, as every opening does, and
+//! removes unreferenced files.
 //!
-//! A log without an acknowledged part, and records that cannot be read as a whole, are not repaired. The missing
-//! content is unknown, so every repair would be a guess.
+//! A log without an acknowledged part, and records that cannot be read as a whole, are not
+//! repaired. The missing content is unknown, so every repair would be a guess.
 
 use std::{collections::BTreeSet, path::Path, sync::Arc};
 

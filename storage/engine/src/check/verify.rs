@@ -1,5 +1,6 @@
-//! Reads every block of every version, committed and pending, in slots and in the log, and compares it with its
-//! checksum. Unlike a normal read, which stops at the first damaged block, it reports all of them.
+//! Reads every block of every version, committed and pending, in slots and in the log, and compares
+//! it with its checksum. Unlike a normal read, which stops at the first damaged block, it reports
+//! all of them.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -101,8 +102,8 @@ async fn verify_chunk(
     Ok(verified)
 }
 
-/// Loads the checksums of a version from memory or from the store, and verifies that they match the checksum of the
-/// whole content.
+/// Loads the checksums of a version from memory or from the store, and verifies that they match the
+/// checksum of the whole content.
 async fn detail(
     context: &Context,
     key: ChunkKey,

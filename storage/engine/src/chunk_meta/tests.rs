@@ -60,7 +60,8 @@ fn record() -> StoredRecord {
     }
 }
 
-/// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format version.
+/// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format
+/// version.
 #[test]
 fn the_bytes_of_a_record() {
     #[rustfmt::skip]

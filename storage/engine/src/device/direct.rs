@@ -1,4 +1,5 @@
-//! Reads and writes files with a pool of threads, for kernels that lack io_uring or do not allow it.
+//! Reads and writes files with a pool of threads, for kernels that lack io_uring or do not allow
+//! it.
 
 use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
@@ -30,8 +31,8 @@ impl DirectDevice {
         }
     }
 
-    /// Runs `work` with the file on a thread. The thread holds the permit, so it is not released early if the caller is
-    /// cancelled.
+    /// Runs `work` with the file on a thread. The thread holds the permit, so it is not released
+    /// early if the caller is cancelled.
     async fn with_file<T: Send + 'static>(
         &self,
         id: FileId,

@@ -1,9 +1,10 @@
-//! The files of a disk on a local file system: their names, creation and growth, and a table of open files of limited
-//! size.
+//! The files of a disk on a local file system: their names, creation and growth, and a table of
+//! open files of limited size.
 //!
-//! The paths are `groups/<class>/<number>.dat`, for example `groups/1m/00000003.dat`, and `log/<number>.log`. Files are
-//! opened with O_DIRECT. Some network and memory file systems do not support it; there, files are opened without it,
-//! with a warning. In both cases `sync` makes data durable.
+//! The paths are `groups/<class>/<number>.dat`, for example `groups/1m/00000003.dat`, and
+//! `log/<number>.log`. Files are opened with O_DIRECT. Some network and memory file systems do not
+//! support it; there, files are opened without it, with a warning. In both cases `sync` makes data
+//! durable.
 
 use std::{
     collections::BTreeMap,
@@ -126,8 +127,8 @@ impl Files {
             direct: true,
             open: Mutex::default(),
         };
-        // Use the first file to find out whether the file system supports O_DIRECT. A test file would change the
-        // directory.
+        // Use the first file to find out whether the file system supports O_DIRECT. A test file
+        // would change the directory.
         if let Some((first, _)) = files.list()?.first() {
             match files.get(*first) {
                 Err(error) if error.raw_os_error() == Some(libc::EINVAL) => files.direct = false,
@@ -149,7 +150,8 @@ impl Files {
         Ok(())
     }
 
-    /// Checks that the paths still lead to this disk. While it is unmounted, they lead to the file system below, where data would be lost.
+    /// Checks that the paths still lead to this disk. While it is unmounted, they lead to the file
+    /// system below, where data would be lost.
     fn check_home(&self) -> io::Result<()> {
         let Some(home) = &self.home else {
             return Ok(());
@@ -263,8 +265,9 @@ impl Files {
         Some(file.clone())
     }
 
-    /// Opens a file or a directory. If the process has no free file descriptor, closes the least recently used file and
-    /// tries again, because an error here would be treated as a failure of the disk.
+    /// Opens a file or a directory. If the process has no free file descriptor, closes the least
+    /// recently used file and tries again, because an error here would be treated as a failure of
+    /// the disk.
     fn open_file(&self, open: impl Fn() -> io::Result<File>) -> io::Result<File> {
         let mut warned = false;
         loop {
@@ -335,8 +338,8 @@ fn file_name(number: u32, extension: &str) -> String {
     format!("{number:08}{extension}")
 }
 
-/// The number in a file name. Accepts only the exact name that `file_name` creates, so that no two files have the same
-/// number.
+/// The number in a file name. Accepts only the exact name that `file_name` creates, so that no two
+/// files have the same number.
 fn file_number(name: &str, extension: &str) -> Option<u32> {
     let number = name.strip_suffix(extension)?.parse().ok()?;
     // The largest number is never used, because the next file gets a number above all others.

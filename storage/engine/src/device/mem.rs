@@ -1,11 +1,12 @@
 //! Files in memory that lose unsynced data in a crash, like a disk in a power failure.
 //!
-//! Each file has its durable content, its current content, and the writes that have not been synced. After `crash`, any
-//! subset of the sectors of unsynced writes survives, in any order: writes are lost, torn and reordered. Unsynced
-//! growth may be lost, and removed files may reappear.
+//! Each file has its durable content, its current content, and the writes that have not been
+//! synced. After `crash`, any subset of the sectors of unsynced writes survives, in any order:
+//! writes are lost, torn and reordered. Unsynced growth may be lost, and removed files may
+//! reappear.
 //!
-//! A `PowerSwitch`, which is shared with `meta_store::mem`, cuts the power after a number of steps. After that, no
-//! operation completes.
+//! A `PowerSwitch`, which is shared with `meta_store::mem`, cuts the power after a number of steps.
+//! After that, no operation completes.
 
 use std::{
     collections::BTreeMap,
@@ -115,7 +116,8 @@ impl MemDevice {
         }
     }
 
-    /// The disk as it may look after a power failure, chosen with the randomness of `env`. It uses a new power switch.
+    /// The disk as it may look after a power failure, chosen with the randomness of `env`. It uses
+    /// a new power switch.
     #[must_use]
     pub fn crash(&self, env: &Env, power: Arc<PowerSwitch>) -> Self {
         let mut disk = std::mem::take(&mut *self.disk.lock());
@@ -134,8 +136,9 @@ impl MemDevice {
         }
     }
 
-    /// The disk as it looks after only the process was killed: all writes are there, but unsynced ones are still not
-    /// durable. The new disk uses a new power switch, and the power of the old device is cut.
+    /// The disk as it looks after only the process was killed: all writes are there, but unsynced
+    /// ones are still not durable. The new disk uses a new power switch, and the power of the old
+    /// device is cut.
     #[must_use]
     pub fn kill(&self, power: Arc<PowerSwitch>) -> Self {
         self.power.cut();
@@ -220,7 +223,8 @@ impl MemFile {
         self.durable.resize(self.current.len(), 0);
         for (offset, data) in self.unsynced.drain(..) {
             let range = offset..offset + data.len();
-            // Copy the current content, because a later unsynced write may have overwritten the data.
+            // Copy the current content, because a later unsynced write may have overwritten the
+            // data.
             self.durable[range.clone()].copy_from_slice(&self.current[range]);
         }
     }
@@ -346,8 +350,8 @@ mod tests {
     use super::*;
     use crate::group::{GroupId, SizeClass};
 
-    /// After a crash synced bytes are unchanged, each sector of an unsynced write is either old or new, and all
-    /// outcomes occur.
+    /// After a crash synced bytes are unchanged, each sector of an unsynced write is either old or
+    /// new, and all outcomes occur.
     #[tokio::test]
     async fn a_crash_keeps_what_was_synced_and_tears_the_rest() {
         let class = SizeClass::from_index(0).unwrap();

@@ -1,11 +1,11 @@
 //! Reads and writes files through io_uring.
 //!
-//! The calling thread submits operations to the kernel. Permits limit their number. One task handles completions
-//! (`ring`). Operations run concurrently and do not wait for each other. The ring owns every buffer from submission to
-//! completion, so a cancelled caller has no effect.
+//! The calling thread submits operations to the kernel. Permits limit their number. One task
+//! handles completions (`ring`). Operations run concurrently and do not wait for each other. The
+//! ring owns every buffer from submission to completion, so a cancelled caller has no effect.
 //!
-//! Each I/O thread has another ring for its reads, whose completions it handles itself (protocol BA5). The permits are
-//! those of the disk.
+//! Each I/O thread has another ring for its reads, whose completions it handles itself
+//! (protocol BA5). The permits are those of the disk.
 
 mod registered;
 mod ring;
@@ -35,7 +35,8 @@ pub struct UringDevice {
     files: Arc<Files>,
     permits: Arc<Semaphore>,
     depth: u32,
-    /// Reads wait here first. So a write or a sync never waits behind a long queue of them (protocol BA4).
+    /// Reads wait here first. So a write or a sync never waits behind a long queue of them
+    /// (protocol BA4).
     reads: Semaphore,
     reads_max: u32,
     shared: Reaped,
@@ -99,8 +100,8 @@ impl UringDevice {
         &own.unwrap_or(&self.shared).ring
     }
 
-    /// Keeps a file open, and thereby locked, until the kernel has completed all submitted operations, even if this
-    /// process is killed.
+    /// Keeps a file open, and thereby locked, until the kernel has completed all submitted
+    /// operations, even if this process is killed.
     pub(crate) fn hold_until_written(&self, file: &File) {
         self.shared.ring.hold_until_written(file);
     }
@@ -238,7 +239,8 @@ impl Device for UringDevice {
         self.write_as(id, offset, data, Durable::No).await
     }
 
-    /// A single write with RWF_DSYNC (pwritev2(2)) instead of a write and a sync. It is durable when it completes.
+    /// A single write with RWF_DSYNC (pwritev2(2)) instead of a write and a sync. It is durable
+    /// when it completes.
     async fn write_durably(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {
         self.write_as(id, offset, data, Durable::Yes).await
     }
@@ -273,7 +275,8 @@ impl Device for UringDevice {
 
 impl Drop for UringDevice {
     fn drop(&mut self) {
-        // Waits for operations in flight. After this, no write of this process can change the files.
+        // Waits for operations in flight. After this, no write of this process can change the
+        // files.
         self.rings().for_each(Reaped::close);
     }
 }

@@ -1,10 +1,11 @@
 //! Wraps a device with a watchdog: an operation that takes too long returns an error (E10).
 //!
-//! The operation itself cannot be cancelled. It keeps its buffer, and the engine stops using the disk.
+//! The operation itself cannot be cancelled. It keeps its buffer, and the engine stops using the
+//! disk.
 //!
-//! One task checks all operations at regular intervals. A timer for each operation cost more than its checksums,
-//! because it reads the clock and changes the runtime's timers twice. For the same reason, only a sample of the operations
-//! is timed (OP24).
+//! One task checks all operations at regular intervals. A timer for each operation cost more than
+//! its checksums, because it reads the clock and changes the runtime's timers twice. For the same
+//! reason, only a sample of the operations is timed (OP24).
 
 use std::{
     future::poll_fn,
@@ -26,7 +27,8 @@ use types::rpc::mgmtd::DiskTimes;
 
 use super::{Device, DeviceRead, FileId, ReadResult};
 
-/// The number of checks within the time limit. An operation that exceeds the limit ends at most one interval later.
+/// The number of checks within the time limit. An operation that exceeds the limit ends at most one
+/// interval later.
 const CHECKS: u32 = 4;
 /// How many operations are timed between two reports.
 const SAMPLES_MAX: usize = 15;
@@ -74,8 +76,8 @@ impl Operations {
         }
     }
 
-    /// Whether an operation has exceeded the limit. One more check is needed, because the first one may follow
-    /// immediately after the start.
+    /// Whether an operation has exceeded the limit. One more check is needed, because the first one
+    /// may follow immediately after the start.
     fn is_late(&self, operation: &Waiting) -> bool {
         self.checks - operation.since > u64::from(CHECKS)
     }

@@ -1,16 +1,18 @@
-//! The channel table of a target: the result of the last update of each channel (`crate::channels`).
+//! The channel table of a target: the result of the last update of each channel
+//! (`crate::channels`).
 
 use types::{id::TargetId, rpc::storage::ChannelDone};
 
 use super::Engine;
 use crate::{channels::StoredDone, error::EngineError, log::entry::LogEntry};
 
-/// The maximum number of channels in one entry of the log. It keeps an entry much shorter than a segment.
+/// The maximum number of channels in one entry of the log. It keeps an entry much shorter than a
+/// segment.
 const ENTRY_CHANNELS: usize = 256;
 
 impl Engine {
-    /// The result of the last update of each channel that was committed at this target or adopted from another replica.
-    /// Oldest commit first.
+    /// The result of the last update of each channel that was committed at this target or adopted
+    /// from another replica. Oldest commit first.
     ///
     /// # Errors
     /// `UnknownTarget`, `Failed`.
@@ -20,8 +22,8 @@ impl Engine {
         Ok(state.target(target)?.channels.in_order())
     }
 
-    /// Adds the results that another replica knows, durably. For each channel the result with the higher sequence
-    /// number is kept.
+    /// Adds the results that another replica knows, durably. For each channel the result with the
+    /// higher sequence number is kept.
     ///
     /// # Errors
     /// `UnknownTarget`, `Failed`.
@@ -59,7 +61,8 @@ impl Engine {
                 self.enqueue_plain(after, &LogEntry::ChannelsCleared { target });
             }
         }
-        // Sync even when the table is empty: an earlier call may have cleared it without waiting for the sync.
+        // Sync even when the table is empty: an earlier call may have cleared it without waiting
+        // for the sync.
         self.sync().await
     }
 }

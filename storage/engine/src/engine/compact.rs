@@ -1,14 +1,17 @@
-//! Compaction moves the chunks out of groups that are mostly empty, so that their files can be deleted.
+//! Compaction moves the chunks out of groups that are mostly empty, so that their files can be
+//! deleted.
 //!
-//! The committed content of a chunk is verified and copied to a slot in a fuller group. Then, under the lock, the chunk
-//! gets the new slot, provided that the version is still the committed one and no other is pending. Otherwise the new
-//! slot is freed. As for any other change, the new group is synced before the change is written to the log, and the old
-//! slot is held until the change is durable (E5). So after a crash, records always refer to existing bytes. An update
-//! that began with the old slot detects the change when it wants to become pending, and starts again.
+//! The committed content of a chunk is verified and copied to a slot in a fuller group. Then, under
+//! the lock, the chunk gets the new slot, provided that the version is still the committed one and
+//! no other is pending. Otherwise the new slot is freed. As for any other change, the new group is
+//! synced before the change is written to the log, and the old slot is held until the change is
+//! durable (E5). So after a crash, records always refer to existing bytes. An update that began
+//! with the old slot detects the change when it wants to become pending, and starts again.
 //!
-//! One pass over all records empties several groups. It proceeds in steps, and more urgent background work runs in
-//! between. Chunks that cannot be moved are skipped. After a pass its groups are not tried again for a while, so that a
-//! group that cannot be emptied is not tried all the time.
+//! One pass over all records empties several groups. It proceeds in steps, and more urgent
+//! background work runs in between. Chunks that cannot be moved are skipped. After a pass its
+//! groups are not tried again for a while, so that a group that cannot be emptied is not tried all
+//! the time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,8 +32,8 @@ use crate::{
     stored::{ChunkKey, StoredPosition},
 };
 
-/// The maximum number of slot bytes that are copied in one step. Until the copies are durable, they use twice the
-/// space.
+/// The maximum number of slot bytes that are copied in one step. Until the copies are durable, they
+/// use twice the space.
 const SLOT_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of records that are examined before the lock is released.
 const RECORDS_MAX: usize = 4096;
@@ -72,9 +75,9 @@ enum Next {
 }
 
 impl Pass {
-    /// Keeps one of the groups that were to be emptied, the fullest other one of this class, so that chunks can be
-    /// moved into it. Needed when the file system is full and only these groups have space. Returns false when there is
-    /// no other.
+    /// Keeps one of the groups that were to be emptied, the fullest other one of this class, so
+    /// that chunks can be moved into it. Needed when the file system is full and only these groups
+    /// have space. Returns false when there is no other.
     fn keep_another(&mut self, group: GroupId) -> bool {
         let is_another = |other: &&GroupId| other.class == group.class && **other != group;
         let mut others = self.groups.iter().rev().filter(is_another);
@@ -83,8 +86,8 @@ impl Pass {
 }
 
 impl Inner {
-    /// Performs one step of compaction, or less if `interrupted` returns true. Returns whether to call it again after
-    /// more urgent work.
+    /// Performs one step of compaction, or less if `interrupted` returns true. Returns whether to
+    /// call it again after more urgent work.
     pub(crate) async fn compact(
         &self,
         interrupted: impl Fn() -> bool,
@@ -167,7 +170,8 @@ impl Inner {
         }
     }
 
-    /// Moves a chunk out of the groups of a pass, or skips it. Returns the number of bytes of its new slot.
+    /// Moves a chunk out of the groups of a pass, or skips it. Returns the number of bytes of its
+    /// new slot.
     async fn move_out(
         &self,
         key: ChunkKey,
@@ -233,8 +237,8 @@ impl Inner {
         }
     }
 
-    /// Copies a version to a slot. The chunk then uses this slot, if the version is still the committed one and none is
-    /// pending.
+    /// Copies a version to a slot. The chunk then uses this slot, if the version is still the
+    /// committed one and none is pending.
     async fn copy_to(
         &self,
         key: ChunkKey,

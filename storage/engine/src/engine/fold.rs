@@ -1,20 +1,23 @@
-//! Folding: empties the oldest segments of the log by copying the blocks of small updates into the slots that they
-//! belong to.
+//! Folding: empties the oldest segments of the log by copying the blocks of small updates into the
+//! slots that they belong to.
 //!
-//! A block in a slot may be overwritten only if its old bytes cannot be read any more: every version that uses the slot
-//! must have this block in the log. This is true when the committed version is the only user of the slot (no version is
-//! pending there, and no reader holds an older version), and when its commit is durable, so that after a crash the
-//! block is read from the log as well. Updates that run at the same time are based on the committed version, so they
-//! also have the block in the log.
+//! A block in a slot may be overwritten only if its old bytes cannot be read any more: every
+//! version that uses the slot must have this block in the log. This is true when the committed
+//! version is the only user of the slot (no version is pending there, and no reader holds an older
+//! version), and when its commit is durable, so that after a crash the block is read from the log
+//! as well. Updates that run at the same time are based on the committed version, so they also have
+//! the block in the log.
 //!
 //! Several segments are folded together:
 //! 1. Find the blocks in them that are still needed, and the committed versions of their chunks.
 //! 2. Flush the log, so that these commits are durable.
-//! 3. Read the segments in windows, verify the blocks, write them to their slots, and sync the groups.
-//! 4. Change the committed versions so that they use the blocks in the slots. This includes a version that was
-//!    committed in the meantime, if it still has exactly this block in the log.
-//! 5. Try again the chunks that were in use. If the log is full, copy the remaining blocks of segments that are less
-//!    than half in use to the end of the log. Fuller segments are kept, because two of them would not fit into one.
+//! 3. Read the segments in windows, verify the blocks, write them to their slots, and sync the
+//!    groups.
+//! 4. Change the committed versions so that they use the blocks in the slots. This includes a
+//!    version that was committed in the meantime, if it still has exactly this block in the log.
+//! 5. Try again the chunks that were in use. If the log is full, copy the remaining blocks of
+//!    segments that are less than half in use to the end of the log. Fuller segments are kept,
+//!    because two of them would not fit into one.
 //!
 //! After the next checkpoint no record refers to the segments, and their files are free.
 
@@ -43,8 +46,8 @@ use crate::{
 
 /// The number of blocks that are read from a segment at a time.
 const WINDOW_BLOCKS: u32 = 256;
-/// The maximum number of concurrent writes to slots. More writes would delay batches of the log on the device. Of 8,
-/// 16, 24, 32 and 64, the value 24 gave the most overwrites per second.
+/// The maximum number of concurrent writes to slots. More writes would delay batches of the log on
+/// the device. Of 8, 16, 24, 32 and 64, the value 24 gave the most overwrites per second.
 const WRITES_MAX: usize = 24;
 /// The maximum number of windows that are read concurrently.
 const READS_MAX: usize = 4;
@@ -106,8 +109,9 @@ impl Inner {
         Ok(folded)
     }
 
-    /// Whether reading the segments is worthwhile. It is not if all their blocks belong to pending versions or to
-    /// committed versions that share a slot with a pending one, which can last for a long time.
+    /// Whether reading the segments is worthwhile. It is not if all their blocks belong to pending
+    /// versions or to committed versions that share a slot with a pending one, which can last for a
+    /// long time.
     fn can_fold(&self, segments: &[Arc<Segment>]) -> bool {
         let numbers: BTreeSet<u64> = segments.iter().map(|segment| segment.number).collect_tree();
         let lies_there = |logged: &Logged| {
@@ -130,8 +134,8 @@ impl Inner {
         })
     }
 
-    /// The segments that are to be moved if the log is full: so few of their blocks are needed that fewer segments are
-    /// in use afterwards.
+    /// The segments that are to be moved if the log is full: so few of their blocks are needed that
+    /// fewer segments are in use afterwards.
     fn sparse(&self, segments: &[Arc<Segment>]) -> Vec<Arc<Segment>> {
         if !self.log.fill().is_full() {
             return Vec::new();
@@ -169,7 +173,8 @@ impl Inner {
             match read {
                 Ok(buf) => Some(((segment.number, window), buf.freeze())),
                 Err(error) => {
-                    // The blocks remain in the log. A reader gets the same error and uses another replica.
+                    // The blocks remain in the log. A reader gets the same error and uses another
+                    // replica.
                     tracing::warn!(%error, ?segment, window, "cannot read the log");
                     None
                 }
@@ -238,8 +243,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes consecutive blocks to the slot. Returns false when they are damaged. In this case they remain in the log,
-    /// so that a reader detects the damage and repairs it.
+    /// Writes consecutive blocks to the slot. Returns false when they are damaged. In this case
+    /// they remain in the log, so that a reader detects the damage and repairs it.
     async fn write_run(
         &self,
         candidate: &Candidate,
@@ -274,13 +279,15 @@ impl Inner {
         let written = self.write_image(&content.slot, first * BLOCK_BYTES, bytes);
         match written.await {
             Ok(()) => Ok(true),
-            // Some file systems allocate space only when it is written. The blocks remain in the log.
+            // Some file systems allocate space only when it is written. The blocks remain in the
+            // log.
             Err(EngineError::NoSpace { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Changes the committed version so that it uses the blocks in the slot instead of those in the log.
+    /// Changes the committed version so that it uses the blocks in the slot instead of those in the
+    /// log.
     fn publish_folded(&self, candidate: &Candidate, folded: &mut Folded) {
         let Some(before) = &candidate.version.content else {
             return;
@@ -339,7 +346,8 @@ impl Inner {
         folded: &mut Folded,
     ) -> Result<(), EngineError> {
         for (data, from) in segments.iter().flat_map(|segment| segment.live_data()) {
-            // The blocks are not verified here, because readers compare them with their checksums wherever they are.
+            // The blocks are not verified here, because readers compare them with their checksums
+            // wherever they are.
             let parts = (0..data.blocks).map(|block| windows.block(from.plus(block)));
             let Some(parts) = parts.collect::<Option<Vec<_>>>() else {
                 continue;
@@ -369,8 +377,8 @@ impl Inner {
             dirty: None,
             replaced: None,
         };
-        // The flush that follows waits for the entry. Enqueue it under the lock, so that records change in the order of
-        // the log.
+        // The flush that follows waits for the entry. Enqueue it under the lock, so that records
+        // change in the order of the log.
         drop(self.committer.enqueue(entry, Urgency::Later));
     }
 }
@@ -430,7 +438,8 @@ impl Candidate {
         Some(self.version.slot()?.position().group)
     }
 
-    /// The blocks grouped into consecutive runs: the index of the first block, and the bytes of each.
+    /// The blocks grouped into consecutive runs: the index of the first block, and the bytes of
+    /// each.
     fn runs(&self, windows: &Windows) -> Vec<(u32, Vec<SharedBuf>)> {
         let mut runs: Vec<(u32, Vec<SharedBuf>)> = Vec::new();
         for block in &self.blocks {

@@ -1,8 +1,8 @@
-//! The background work of an engine: checkpoints, folding, compaction, deleting empty groups, and creating files for
-//! the log in advance.
+//! The background work of an engine: checkpoints, folding, compaction, deleting empty groups, and
+//! creating files for the log in advance.
 //!
-//! All of it runs in one task, so that no two of these run at the same time. The task runs when it is notified and at
-//! regular intervals. It ends when the engine is dropped.
+//! All of it runs in one task, so that no two of these run at the same time. The task runs when it
+//! is notified and at regular intervals. It ends when the engine is dropped.
 
 use std::{
     sync::{
@@ -23,16 +23,17 @@ use crate::{error::EngineError, health::Health, log::Segment};
 
 /// The number of segments that are folded before a checkpoint frees their files.
 const SEGMENTS_AT_ONCE: usize = 4;
-/// The interval between two runs without a notification. Needed because nothing notifies the task when a group that
-/// could not be compacted can be tried again.
+/// The interval between two runs without a notification. Needed because nothing notifies the task
+/// when a group that could not be compacted can be tried again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause after a pass of folding without progress. While the log is full, it doubles after each further pass
-/// without progress.
+/// The pause after a pass of folding without progress. While the log is full, it doubles after each
+/// further pass without progress.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The maximum pause. It limits how much longer updates wait for log space after a chunk can be folded again.
+/// The maximum pause. It limits how much longer updates wait for log space after a chunk can be
+/// folded again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The disk is taken out of service after this many consecutive passes in which the log was full and its data could not
-/// be read. Together they take at least a minute.
+/// The disk is taken out of service after this many consecutive passes in which the log was full
+/// and its data could not be read. Together they take at least a minute.
 const STUCK_PASSES_MAX: u32 = 70;
 
 #[derive(Debug)]
@@ -71,11 +72,12 @@ impl Maintenance {
     }
 }
 
-/// One pass of folding over the segments of the log. Segments that cannot be emptied are skipped and tried again in the
-/// next pass.
+/// One pass of folding over the segments of the log. Segments that cannot be emptied are skipped
+/// and tried again in the next pass.
 #[derive(Debug, Default)]
 struct FoldingPass {
-    /// The last segment that was tried, and the last segment of this pass. Newer segments wait for the next pass.
+    /// The last segment that was tried, and the last segment of this pass. Newer segments wait for
+    /// the next pass.
     tried: u64,
     end: u64,
     /// Whether blocks were folded or files became free.
@@ -112,7 +114,8 @@ impl FoldingPass {
             PAUSE_MIN
         };
         Self {
-            // Do not count chunks that are only in use, or pending for a long time: they can be folded later.
+            // Do not count chunks that are only in use, or pending for a long time: they can be
+            // folded later.
             stuck_passes: if full && self.stuck {
                 self.stuck_passes + 1
             } else {
@@ -125,8 +128,8 @@ impl FoldingPass {
     }
 }
 
-/// Takes the disk out of service when the task panics. Otherwise the disk would appear healthy but never free any
-/// space.
+/// Takes the disk out of service when the task panics. Otherwise the disk would appear healthy but
+/// never free any space.
 struct FailOnPanic(Arc<Health>);
 
 impl Drop for FailOnPanic {
@@ -200,7 +203,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Folds until half of the log is free, or for one pass over its segments, so that the other work can run as well.
+    /// Folds until half of the log is free, or for one pass over its segments, so that the other
+    /// work can run as well.
     async fn fold_oldest(
         &self,
         pass: &mut FoldingPass,
@@ -210,8 +214,8 @@ impl Inner {
             .paused_until
             .is_some_and(|until| until > self.env.now())
         {
-            // Operations that need no log space continue during the pause and refill freed segments. A checkpoint frees
-            // these again.
+            // Operations that need no log space continue during the pause and refill freed
+            // segments. A checkpoint frees these again.
             if self.log.fill().is_full() {
                 self.checkpointer.run(&self.log).await?;
             }
@@ -237,7 +241,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Ends a pass so that the other work can run. If it made progress, the next pass follows at once.
+    /// Ends a pass so that the other work can run. If it made progress, the next pass follows at
+    /// once.
     fn end_pass(&self, pass: &mut FoldingPass) -> Result<(), EngineError> {
         if pass.progress {
             self.wake.notify_one();

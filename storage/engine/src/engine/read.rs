@@ -1,9 +1,10 @@
-//! Reads chunks: whole blocks are read from the device and compared with their checksums (D3), then the requested part
-//! is returned.
+//! Reads chunks: whole blocks are read from the device and compared with their checksums (D3), then
+//! the requested part is returned.
 //!
-//! Blocks lie in the slot, or in the log if a small update wrote them. The reader holds the version until the read has
-//! ended, and thereby its slot and segments, so that their bytes cannot be reused in the meantime. A read that the device
-//! does not end in time has failed, and its bytes are not used.
+//! Blocks lie in the slot, or in the log if a small update wrote them. The reader holds the version
+//! until the read has ended, and thereby its slot and segments, so that their bytes cannot be
+//! reused in the meantime. A read that the device does not end in time has failed, and its bytes
+//! are not used.
 
 mod batch;
 
@@ -29,17 +30,18 @@ use crate::{
     slots::Slot,
 };
 
-/// The checksums of a version may be evicted from memory. If the store has newer ones by then, another task has
-/// replaced the version, and the read is retried with the new version. This many retries in a row can only be caused by
-/// a fault.
+/// The checksums of a version may be evicted from memory. If the store has newer ones by then,
+/// another task has replaced the version, and the read is retried with the new version. This many
+/// retries in a row can only be caused by a fault.
 const LOOKUPS_MAX: usize = 64;
 
 impl Engine {
-    /// Reads up to `length` bytes of one version, starting at `offset`. Returns fewer bytes when the chunk ends
-    /// earlier.
+    /// Reads up to `length` bytes of one version, starting at `offset`. Returns fewer bytes when
+    /// the chunk ends earlier.
     ///
     /// # Errors
-    /// `NotFound` when that version does not exist, `ChunkCorrupt`, `ReadFailed`, `UnknownTarget`, `Failed`.
+    /// `NotFound` when that version does not exist, `ChunkCorrupt`, `ReadFailed`, `UnknownTarget`,
+    /// `Failed`.
     pub async fn read(
         &self,
         key: ChunkKey,
@@ -78,8 +80,8 @@ impl Engine {
     }
 }
 
-/// A version to read from. Holds the version rather than its slot: `fold` takes every additional reference to a slot as
-/// another version that uses it.
+/// A version to read from. Holds the version rather than its slot: `fold` takes every additional
+/// reference to a slot as another version that uses it.
 pub(crate) struct Source {
     chunk: ChunkId,
     version: Arc<Version>,
@@ -183,8 +185,8 @@ impl Inner {
         existing.ok_or(EngineError::NotFound { chunk: key.chunk })
     }
 
-    /// The source of a version's bytes; `None` when it has none, or when it was replaced and its checksums are no
-    /// longer stored.
+    /// The source of a version's bytes; `None` when it has none, or when it was replaced and its
+    /// checksums are no longer stored.
     pub(crate) async fn source(
         &self,
         key: ChunkKey,
@@ -240,8 +242,8 @@ impl Inner {
         Ok(Some(detail))
     }
 
-    /// Reads blocks into `buf`, which has exactly their size, and verifies them. Bytes behind the end of the content in
-    /// its last block are undefined.
+    /// Reads blocks into `buf`, which has exactly their size, and verifies them. Bytes behind the
+    /// end of the content in its last block are undefined.
     pub(crate) async fn read_blocks(
         &self,
         source: &Source,
@@ -328,8 +330,8 @@ pub(crate) fn runs(detail: &Detail, blocks: Range<u32>) -> Vec<(Run, u32, u32)> 
     runs
 }
 
-/// The checksum of a range of the content. Combines the known checksums of whole blocks. It needs `bytes` only for partial blocks, which must
-/// have been verified.
+/// The checksum of a range of the content. Combines the known checksums of whole blocks. It needs
+/// `bytes` only for partial blocks, which must have been verified.
 fn checksum_of_range(source: &Source, range: Range<u32>, bytes: &[u8]) -> Checksum {
     let mut checksum = Checksum::default();
     let mut at = range.start;

@@ -1,9 +1,10 @@
-//! Scrub (protocol E9): reads the committed version of each chunk and compares it with its checksums. It proceeds in
-//! the order of keys, in steps of limited size.
+//! Scrub (protocol E9): reads the committed version of each chunk and compares it with its
+//! checksums. It proceeds in the order of keys, in steps of limited size.
 //!
-//! A step holds only one version and one buffer at a time, to disturb other operations as little as possible. If the
-//! version is replaced during the read, damage in it no longer matters, because it will not be read again. So damage is
-//! reported only if the version is still the committed one afterwards.
+//! A step holds only one version and one buffer at a time, to disturb other operations as little as
+//! possible. If the version is replaced during the read, damage in it no longer matters, because it
+//! will not be read again. So damage is reported only if the version is still the committed one
+//! afterwards.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::{
 
 /// The number of blocks in one read.
 const PIECE_BLOCKS: u32 = (1 << 20) / BLOCK_BYTES;
-/// The maximum number of records per step. Records without bytes are skipped, but looking at them takes time as well.
+/// The maximum number of records per step. Records without bytes are skipped, but looking at them
+/// takes time as well.
 const RECORDS_MAX: u64 = 4096;
 
 /// Limits the work of one step. A step always verifies at least one chunk.
@@ -91,8 +93,8 @@ impl Engine {
         Ok(scrubbed)
     }
 
-    /// Verifies the committed bytes of one chunk. Returns the damage, or `None` when there is none or the chunk has no
-    /// bytes.
+    /// Verifies the committed bytes of one chunk. Returns the damage, or `None` when there is none
+    /// or the chunk has no bytes.
     ///
     /// # Errors
     /// `Failed`.
@@ -118,7 +120,8 @@ impl Inner {
         state.record(key)?.committed.clone()
     }
 
-    /// Verifies the stored bytes of a version. Damage counts only if the version is still committed afterwards.
+    /// Verifies the stored bytes of a version. Damage counts only if the version is still committed
+    /// afterwards.
     async fn verify(
         &self,
         key: ChunkKey,
@@ -139,7 +142,8 @@ impl Inner {
         let Some(source) = self.source(key, version).await? else {
             let current = self.committed_of(key);
             let is_current = current.is_some_and(|current| Arc::ptr_eq(&current, version));
-            // The checksums of a replaced version may be missing; those of the committed version must exist.
+            // The checksums of a replaced version may be missing; those of the committed version
+            // must exist.
             return match (&version.content, is_current) {
                 (Some(_), true) => Err(self.checksums_missing(key)),
                 _ => Ok(()),

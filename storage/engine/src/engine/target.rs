@@ -29,7 +29,8 @@ impl Engine {
         state.targets.get(&target).map(|target| target.chain)
     }
 
-    /// The number of chunk records of a target, including version floors; 0 for a target that is not on this disk.
+    /// The number of chunk records of a target, including version floors; 0 for a target that is
+    /// not on this disk.
     pub fn chunk_count(&self, target: TargetId) -> u64 {
         let state = self.inner.state.lock();
         let chunks = state.targets.get(&target).map(|target| target.chunks.len());
@@ -61,8 +62,8 @@ impl Engine {
         self.sync().await
     }
 
-    /// Removes a target and all its chunks. If this is interrupted, the target still exists with some of its chunks.
-    /// Call it again in that case.
+    /// Removes a target and all its chunks. If this is interrupted, the target still exists with
+    /// some of its chunks. Call it again in that case.
     ///
     /// # Errors
     /// `UnknownTarget`, `Failed`.
@@ -77,7 +78,8 @@ impl Engine {
         }
         {
             let mut state = self.inner.state.lock();
-            // The removal of the target includes its channel table, so the log needs no separate entry for it.
+            // The removal of the target includes its channel table, so the log needs no separate
+            // entry for it.
             let mut after = state.clear_channels(target);
             state.targets.remove(&target);
             after.push((RecordKey::Target(target), RecordValue::Gone));

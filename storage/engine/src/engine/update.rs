@@ -2,11 +2,13 @@
 //!
 //! 1. `Shape` describes what the new content consists of. Pure.
 //! 2. `Plan` decides where its bytes go. Pure.
-//! 3. `Inner::write_content` writes the bytes there, or keeps them in memory if they go into the log.
-//! 4. `Inner::publish` changes the record in memory and passes it to the committer, which makes it durable.
+//! 3. `Inner::write_content` writes the bytes there, or keeps them in memory if they go into the
+//!    log.
+//! 4. `Inner::publish` changes the record in memory and passes it to the committer, which makes it
+//!    durable.
 //!
-//! Each update runs in its own task until it has finished, even if its caller is cancelled. Otherwise its slot could
-//! become free while the device is still writing to it.
+//! Each update runs in its own task until it has finished, even if its caller is cancelled.
+//! Otherwise its slot could become free while the device is still writing to it.
 
 mod content;
 mod last_blocks;
@@ -42,19 +44,20 @@ use crate::{
 };
 
 impl Engine {
-    /// Applies an update to the committed content and makes the result durable as the pending version. Replaces an
-    /// existing pending version.
+    /// Applies an update to the committed content and makes the result durable as the pending
+    /// version. Replaces an existing pending version.
     ///
     /// # Errors
-    /// `NoSpace`, `OutOfRange`, `InvalidRequest`, `PayloadMismatch`, `UnknownTarget`; `ChunkCorrupt` and `ReadFailed`
-    /// when old bytes that are part of the new content cannot be read; `VersionMismatch` when another version was
-    /// committed during the update; `Failed`. Except after `Failed`, nothing has changed.
+    /// `NoSpace`, `OutOfRange`, `InvalidRequest`, `PayloadMismatch`, `UnknownTarget`;
+    /// `ChunkCorrupt` and `ReadFailed` when old bytes that are part of the new content cannot be
+    /// read; `VersionMismatch` when another version was committed during the update; `Failed`.
+    /// Except after `Failed`, nothing has changed.
     pub async fn update(&self, request: UpdateRequest) -> Result<Updated, EngineError> {
         self.update_hashed(request, None).await
     }
 
-    /// Like `update`, for a payload whose block checksums the caller already has. They must be the checksums of the
-    /// request's payload.
+    /// Like `update`, for a payload whose block checksums the caller already has. They must be the
+    /// checksums of the request's payload.
     ///
     /// # Errors
     /// Like `update`.
@@ -69,9 +72,9 @@ impl Engine {
             .await
     }
 
-    /// Copies the committed bytes of a chunk to another slot, as compaction does. Returns false when the chunk has no
-    /// committed bytes, a version is pending, or no slot is available. The change becomes durable soon, at the latest
-    /// with the next `sync`.
+    /// Copies the committed bytes of a chunk to another slot, as compaction does. Returns false
+    /// when the chunk has no committed bytes, a version is pending, or no slot is available. The
+    /// change becomes durable soon, at the latest with the next `sync`.
     ///
     /// # Errors
     /// `ChunkCorrupt` and `ReadFailed` when the bytes cannot be read, `UnknownTarget`, `Failed`.
@@ -99,11 +102,12 @@ impl Engine {
         })
     }
 
-    /// Commits the pending version under this chain version. Succeeds when it is already committed. The commit becomes
-    /// durable soon, at the latest with the next `sync`.
+    /// Commits the pending version under this chain version. Succeeds when it is already committed.
+    /// The commit becomes durable soon, at the latest with the next `sync`.
     ///
     /// # Errors
-    /// `VersionMismatch` when this version is neither pending nor committed, `UnknownTarget`, `Failed`.
+    /// `VersionMismatch` when this version is neither pending nor committed, `UnknownTarget`,
+    /// `Failed`.
     pub async fn commit(
         &self,
         key: ChunkKey,
@@ -136,8 +140,8 @@ impl Engine {
                     version: update_version,
                     chain_version,
                 };
-                // The commit need not be durable when this returns: the record of the pending version is, and that is
-                // enough (W6).
+                // The commit need not be durable when this returns: the record of the pending
+                // version is, and that is enough (W6).
                 let mut change = NewRecord::plain(Some(record), &entry);
                 let done = StoredDone::of(key.chunk, &head);
                 change.channels = state.put_channels(key.target, done);
@@ -207,7 +211,8 @@ impl Inner {
             if let Some(updated) = self.try_update(&request, hashed.as_ref()).await? {
                 return Ok(updated);
             }
-            // The chunk was moved to another slot during the update. This is rare, so the loop ends.
+            // The chunk was moved to another slot during the update. This is rare, so the loop
+            // ends.
         }
     }
 
@@ -360,9 +365,10 @@ impl Inner {
     }
 }
 
-/// Removes blocks from the overlay of a new version that were folded into the slot since the update began. In the log,
-/// the entry of the folding precedes that of the update, so after a replay the new version also has these blocks in the
-/// slot. `own` are the blocks that the update itself put into the log.
+/// Removes blocks from the overlay of a new version that were folded into the slot since the update
+/// began. In the log, the entry of the folding precedes that of the update, so after a replay the
+/// new version also has these blocks in the slot. `own` are the blocks that the update itself put
+/// into the log.
 fn drop_folded_blocks(
     pending: &Version,
     committed: Option<&Arc<Version>>,

@@ -14,8 +14,8 @@
 //! 48  entries: each a u32 length and that many bytes; zeros to a multiple of 4096; then the payload
 //! ```
 //!
-//! Integers are little-endian. Batches start at multiples of 4096 in a segment. The decoder handles any bytes without a
-//! panic.
+//! Integers are little-endian. Batches start at multiples of 4096 in a segment. The decoder handles
+//! any bytes without a panic.
 
 use types::checksum::Checksum;
 
@@ -97,8 +97,8 @@ pub(crate) struct Batch {
     pub(crate) entries: Vec<(LogEntry, LogRef)>,
 }
 
-/// Reads the segment and batch numbers from the header at the start of `bytes`, if the header is one of this disk. Does
-/// not verify checksums; `parse` does.
+/// Reads the segment and batch numbers from the header at the start of `bytes`, if the header is
+/// one of this disk. Does not verify checksums; `parse` does.
 pub(crate) fn peek(bytes: &[u8], disk: u64) -> Option<(u64, u64)> {
     let head = bytes.first_chunk::<HEADER_BYTES>()?;
     let u64_at = |at: usize| {
@@ -112,7 +112,8 @@ pub(crate) fn peek(bytes: &[u8], disk: u64) -> Option<(u64, u64)> {
     Some((u64_at(8)?, u64_at(16)?))
 }
 
-/// Decodes the batch that starts at block `at` of a segment. `bytes` is the content of the segment from there on.
+/// Decodes the batch that starts at block `at` of a segment. `bytes` is the content of the segment
+/// from there on.
 pub(crate) fn parse(bytes: &[u8], disk: u64, segment: u64, at: u32) -> Result<Batch, BatchError> {
     let head = bytes
         .first_chunk::<HEADER_BYTES>()

@@ -1,7 +1,8 @@
 //! The entries of the log: each describes one change of a chunk or target in a compact form.
 //!
-//! Recovery applies them in order to the records of the last checkpoint. They have the same effect there as the
-//! original changes had in memory. The order of variants and fields is the format (docs/internals/format/disk.md).
+//! Recovery applies them in order to the records of the last checkpoint. They have the same effect
+//! there as the original changes had in memory. The order of variants and fields is the format
+//! (docs/internals/format/disk.md).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

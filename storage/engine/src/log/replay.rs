@@ -1,8 +1,9 @@
 //! Reads the log after a crash: exactly the batches that were durable, in order.
 //!
-//! A batch is written only after the one before it is durable. So the first batch that is missing or torn was not
-//! acknowledged, and no later batch can exist. If a later batch is found nevertheless, an acknowledged part of the log
-//! is damaged. In that case the disk is not opened, and an operator has to examine it.
+//! A batch is written only after the one before it is durable. So the first batch that is missing
+//! or torn was not acknowledged, and no later batch can exist. If a later batch is found
+//! nevertheless, an acknowledged part of the log is damaged. In that case the disk is not opened,
+//! and an operator has to examine it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,14 +22,15 @@ use crate::{
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Segment numbers may be skipped, at most one at each opening. There are never this many openings between two
-/// checkpoints.
+/// Segment numbers may be skipped, at most one at each opening. There are never this many openings
+/// between two checkpoints.
 const SEGMENTS_SPARE: u64 = 1024;
 
 /// The result of reading the log.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
-    /// The entries that are not in the record store yet, in order, each with the location of its payload.
+    /// The entries that are not in the record store yet, in order, each with the location of its
+    /// payload.
     pub(crate) entries: Vec<(LogEntry, LogRef)>,
     /// The file of each segment, by segment number.
     pub(crate) segments: BTreeMap<u64, u32>,
@@ -60,13 +62,14 @@ pub(crate) async fn replay(
         };
         replay.segments.insert(segment, file);
     }
-    // A segment number that was used once is not used again, even if none of its batches was acknowledged.
+    // A segment number that was used once is not used again, even if none of its batches was
+    // acknowledged.
     if let Some((&last, _)) = replay.segments.last_key_value() {
         replay.next_segment = replay.next_segment.max(last + 1);
     }
-    // Read the files in the order of their segments. Files come last whose first block shows no segment at or after
-    // `start`. If such a file contains a batch to replay nevertheless, its first block is damaged, and this order
-    // reveals it.
+    // Read the files in the order of their segments. Files come last whose first block shows no
+    // segment at or after `start`. If such a file contains a batch to replay nevertheless, its
+    // first block is damaged, and this order reveals it.
     let mut order: Vec<(Option<u64>, u32, u64)> = files
         .iter()
         // A file whose creation was interrupted is shorter and contains nothing.
@@ -92,8 +95,8 @@ async fn claims(
     files: &[(u32, u64)],
     start: LogStart,
 ) -> Result<BTreeMap<u64, Vec<(u32, u64)>>, OpenError> {
-    // The header is not verified yet. New segments have consecutive numbers after `start`, one for each file. A number
-    // far beyond that is damage and must not determine the next segment number.
+    // The header is not verified yet. New segments have consecutive numbers after `start`, one for
+    // each file. A number far beyond that is damage and must not determine the next segment number.
     let limit = start.segment + files.len() as u64 + SEGMENTS_SPARE;
     let mut claims: BTreeMap<u64, Vec<(u32, u64)>> = BTreeMap::new();
     for &(file, bytes) in files {
@@ -110,8 +113,9 @@ async fn claims(
     Ok(claims)
 }
 
-/// Decides which file holds a segment when several claim its number: the one whose first batch is valid. A single
-/// flipped bit can turn one number into another in a file that has long been out of use.
+/// Decides which file holds a segment when several claim its number: the one whose first batch is
+/// valid. A single flipped bit can turn one number into another in a file that has long been out of
+/// use.
 async fn holder(
     device: &Arc<dyn Device>,
     buffers: &BufPool,
@@ -162,8 +166,8 @@ impl Replay {
     fn read_file(&mut self, content: &[u8], start: LogStart, file: u32) -> Result<(), OpenError> {
         let mut at = 0;
         while at < content.len() / BLOCK {
-            // These bytes may be a torn batch, left over from an earlier use of the file, or damage in batches that
-            // need no replay.
+            // These bytes may be a torn batch, left over from an earlier use of the file, or damage
+            // in batches that need no replay.
             let Some((segment, batch)) = batch_at(content, start.disk, at) else {
                 at += 1;
                 continue;
@@ -392,7 +396,8 @@ mod tests {
         assert_eq!(numbers(&disk.replay().await.unwrap()), [5, 6]);
     }
 
-    /// It is impossible to tell which file holds needed blocks, and the other one would be overwritten.
+    /// It is impossible to tell which file holds needed blocks, and the other one would be
+    /// overwritten.
     #[tokio::test]
     async fn two_files_with_one_segment_number_stop_the_disk() {
         let disk = Disk::new();

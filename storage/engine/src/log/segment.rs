@@ -1,6 +1,7 @@
 //! A segment, which is one use of a file of the log, and the locations of blocks in it.
 //!
-//! Invariant: a segment lists all blocks in it that are still needed, and each of them holds the segment.
+//! Invariant: a segment lists all blocks in it that are still needed, and each of them holds the
+//! segment.
 
 use std::{
     fmt,
@@ -20,7 +21,8 @@ pub(crate) struct Segment {
     pub(super) reusable: bool,
     /// The size of the file in blocks.
     pub(crate) blocks: u32,
-    /// The data that was written to this segment. Folding and moving use the list to empty the segment.
+    /// The data that was written to this segment. Folding and moving use the list to empty the
+    /// segment.
     pub(super) data: Mutex<Vec<Weak<LogData>>>,
     pub(super) log: Weak<LogFiles>,
 }
@@ -145,8 +147,9 @@ impl LogData {
             at,
         };
         let before = {
-            // Update the list and the location under the lock of the list. `live_data` takes the same locks in the same
-            // order, and it removes listed data whose location is elsewhere, because it was moved away.
+            // Update the list and the location under the lock of the list. `live_data` takes the
+            // same locks in the same order, and it removes listed data whose location is elsewhere,
+            // because it was moved away.
             let mut listed = segment.data.lock();
             listed.push(Arc::downgrade(self));
             std::mem::replace(&mut *self.location.lock(), location)

@@ -1,12 +1,15 @@
-//! Stores records in fjall, a log-structured merge tree, with one keyspace and one batch and one fdatasync per write.
+//! Stores records in fjall, a log-structured merge tree, with one keyspace and one batch and one
+//! fdatasync per write.
 //!
-//! Calls of fjall may block (it busy-waits when its own flushes lag behind), so each one runs on a thread for blocking
-//! work. The memory is limited by a small memtable, a small cache, and one worker thread.
+//! Calls of fjall may block (it busy-waits when its own flushes lag behind), so each one runs on a
+//! thread for blocking work. The memory is limited by a small memtable, a small cache, and one
+//! worker thread.
 //!
-//! fjall stops permanently when its journal hits a full disk. So there is a reserve file next to it, which is deleted
-//! when the file system runs short of space. Then records, and therefore removals, can still be written. fjall cannot
-//! open a store whose creation was interrupted, so a new store is created under another name first. A store whose journals
-//! lack synced batches is refused (protocol DU6).
+//! fjall stops permanently when its journal hits a full disk. So there is a reserve file next to
+//! it, which is deleted when the file system runs short of space. Then records, and therefore
+//! removals, can still be written. fjall cannot open a store whose creation was interrupted, so a
+//! new store is created under another name first. A store whose journals lack synced batches is
+//! refused (protocol DU6).
 
 mod copy;
 
@@ -83,8 +86,8 @@ impl FjallStore {
 }
 
 impl FjallStore {
-    /// Opens a copy of the store `meta` in `dir`, because fjall writes to a store when it opens it, and `dir` must not
-    /// change.
+    /// Opens a copy of the store `meta` in `dir`, because fjall writes to a store when it opens it,
+    /// and `dir` must not change.
     ///
     /// # Errors
     /// When the store does not exist, or cannot be copied or read.
@@ -189,7 +192,8 @@ impl Inner {
         action: &'static str,
         work: impl FnOnce(&Open) -> Result<T, String>,
     ) -> Result<T, MetaStoreError> {
-        // Do not hold the lock during the work: a write may take long, and reads need not wait for it.
+        // Do not hold the lock during the work: a write may take long, and reads need not wait for
+        // it.
         let open = self.open.lock().clone();
         let result = match &open {
             Some(open) => guarded(|| work(open)),
@@ -262,8 +266,8 @@ fn open_database(path: &Path, cache_bytes: u64) -> Result<Open, String> {
             .worker_threads(1)
             .max_journaling_size(JOURNAL_BYTES_MAX)
             .open()?;
-        // Without partitions, each lookup that misses the cache reads and hashes the filter of a whole table, which has
-        // megabytes.
+        // Without partitions, each lookup that misses the cache reads and hashes the filter of a
+        // whole table, which has megabytes.
         let in_parts = || PartitioningPolicy::new([false, true]);
         let options = || {
             KeyspaceCreateOptions::default()
@@ -341,7 +345,8 @@ impl Reserve {
         }
     }
 
-    /// Deletes the file when the file system runs short of space. The check takes about a microsecond.
+    /// Deletes the file when the file system runs short of space. The check takes about a
+    /// microsecond.
     fn remove_if_short(&self) {
         let mut held = self.held.lock();
         if !*held || self.available_bytes() >= self.bytes / 2 {
@@ -429,7 +434,8 @@ mod tests {
         assert!(before.len() > 4, "{before:?}");
     }
 
-    /// Only merged tables have partitioned filters and indexes. With fewer records no partition would be read.
+    /// Only merged tables have partitioned filters and indexes. With fewer records no partition
+    /// would be read.
     #[tokio::test]
     async fn partitioned_filters_and_indexes_find_every_record_and_no_other() {
         const RECORDS: u32 = 100_000;

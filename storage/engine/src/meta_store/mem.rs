@@ -42,7 +42,8 @@ impl MemStore {
         }
     }
 
-    /// The store as it may look after a power failure: the batch that was being written is either there or not.
+    /// The store as it may look after a power failure: the batch that was being written is either
+    /// there or not.
     #[must_use]
     pub fn crash(&self, env: &Env, power: Arc<PowerSwitch>) -> Self {
         let mut state = std::mem::take(&mut *self.state.lock());

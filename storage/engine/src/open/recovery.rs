@@ -1,9 +1,10 @@
-//! Rebuilds the state of a disk in memory when it is opened: the records of the last checkpoint, with the later entries
-//! of the log applied. Slots that these records refer to are marked as used, all others are free (E6).
+//! Rebuilds the state of a disk in memory when it is opened: the records of the last checkpoint,
+//! with the later entries of the log applied. Slots that these records refer to are marked as used,
+//! all others are free (E6).
 //!
-//! Data whose record never became durable lies in slots that no record refers to, so it is discarded. Pending
-//! versions are kept. If records contradict each other or the files, the disk is not opened: an operator has to examine
-//! it before more data is lost.
+//! Data whose record never became durable lies in slots that no record refers to, so it is
+//! discarded. Pending versions are kept. If records contradict each other or the files, the disk is
+//! not opened: an operator has to examine it before more data is lost.
 
 mod replayed;
 
@@ -38,7 +39,8 @@ const PROBLEMS_SHOWN: usize = 16;
 /// One contradiction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Contradiction {
-    /// The chunk whose record is invalid because of this; `None` when it concerns more than one chunk.
+    /// The chunk whose record is invalid because of this; `None` when it concerns more than one
+    /// chunk.
     pub(crate) key: Option<ChunkKey>,
     pub(crate) text: String,
 }
@@ -91,8 +93,8 @@ pub(crate) struct Rebuilt {
     pub(crate) changed: Vec<RecordKey>,
 }
 
-/// Rebuilds the state from the store and the log. Leaves out contradictory records and lists them as problems. Blocks:
-/// not for async threads.
+/// Rebuilds the state from the store and the log. Leaves out contradictory records and lists them
+/// as problems. Blocks: not for async threads.
 ///
 /// # Errors
 /// When the store cannot be read.
@@ -143,7 +145,8 @@ pub(crate) fn rebuild(
         let sums = store.get(&RecordKey::Sums(key).to_bytes())?;
         match PlainRecord::decode(Some(&value), sums.as_deref()) {
             Ok(record) => {
-                // The new location of a moved block must be in the store before the log may discard the move.
+                // The new location of a moved block must be in the store before the log may discard
+                // the move.
                 if rebuild.plain(key, &record) {
                     changed.push(RecordKey::Chunk(key));
                 }
@@ -171,7 +174,8 @@ struct Rebuild<'a> {
     data: BTreeMap<LogRef, Arc<LogData>>,
     segments: BTreeMap<u64, Arc<Segment>>,
     state: State,
-    /// The chunks of each target, mostly in order. Building a map from such a list gives a compact tree.
+    /// The chunks of each target, mostly in order. Building a map from such a list gives a compact
+    /// tree.
     chunks: BTreeMap<TargetId, Vec<(ChunkId, Record)>>,
     problems: Problems,
 }
@@ -204,8 +208,8 @@ impl Rebuild<'_> {
         }
     }
 
-    /// Adds a record of the store. Returns its key if some of its blocks lie in the log, because then its checksums are
-    /// also needed.
+    /// Adds a record of the store. Returns its key if some of its blocks lie in the log, because
+    /// then its checksums are also needed.
     fn chunk(
         &mut self,
         key: &[u8],
@@ -234,7 +238,8 @@ impl Rebuild<'_> {
         None
     }
 
-    /// Adds a record together with the blocks of its versions. Returns true when some of the blocks were moved.
+    /// Adds a record together with the blocks of its versions. Returns true when some of the blocks
+    /// were moved.
     fn plain(&mut self, key: ChunkKey, record: &PlainRecord) -> bool {
         let version = |version: &Option<PlainVersion>| version.as_ref().map(PlainVersion::stored);
         let stored = StoredRecord {
@@ -264,8 +269,8 @@ impl Rebuild<'_> {
         }
     }
 
-    /// Assigns the chunks to their targets. Checks that exactly the slots of the records are marked as used (E6). A
-    /// slot that two records refer to has been reported as a problem before.
+    /// Assigns the chunks to their targets. Checks that exactly the slots of the records are marked
+    /// as used (E6). A slot that two records refer to has been reported as a problem before.
     fn finish(mut self) -> (State, Problems) {
         let mut taken = 0;
         for (target, chunks) in std::mem::take(&mut self.chunks) {
@@ -285,8 +290,8 @@ impl Rebuild<'_> {
         (self.state, self.problems)
     }
 
-    /// Marks the slots of a record as used and creates the record in memory. `blocks` returns the blocks of a version
-    /// if they are not in the store.
+    /// Marks the slots of a record as used and creates the record in memory. `blocks` returns the
+    /// blocks of a version if they are not in the store.
     fn adopt<'b>(
         &mut self,
         key: ChunkKey,
@@ -328,7 +333,8 @@ impl Rebuild<'_> {
         })
     }
 
-    /// The blocks of a version for its record in memory; `None` when they can be loaded from the store.
+    /// The blocks of a version for its record in memory; `None` when they can be loaded from the
+    /// store.
     fn detail(
         &mut self,
         key: ChunkKey,

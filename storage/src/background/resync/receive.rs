@@ -1,5 +1,5 @@
-//! The syncing target's side of a resync: it lists its chunks, receives the table of channels, and learns when the
-//! resync ends. Chunks arrive as changes of the predecessor (`serve_forwarded`).
+//! The syncing target's side of a resync: it lists its chunks, receives the table of channels, and
+//! learns when the resync ends. Chunks arrive as changes of the predecessor (`serve_forwarded`).
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -45,8 +45,8 @@ async fn syncing_target(
     Ok(target)
 }
 
-/// Prevents a syncing target from being reopened. What it learns of channels now must not get into the table of a
-/// later resync, which starts empty.
+/// Prevents a syncing target from being reopened. What it learns of channels now must not get into
+/// the table of a later resync, which starts empty.
 ///
 /// # Errors
 /// When it is not syncing any more.
@@ -101,8 +101,8 @@ pub(crate) async fn digest(
     Ok(target.digest())
 }
 
-/// The predecessor sends the updates that are done (W2). They are durable when this returns, and count with
-/// everything else from `finish_sync` on.
+/// The predecessor sends the updates that are done (W2). They are durable when this returns, and
+/// count with everything else from `finish_sync` on.
 ///
 /// # Errors
 /// When this target is not syncing at that version of the chain.

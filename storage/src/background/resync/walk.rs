@@ -1,10 +1,11 @@
-//! The position of a resync in the list of chunks, and when the resync may continue there after the chain changed
-//! (protocol S4).
+//! The position of a resync in the list of chunks, and when the resync may continue there after the
+//! chain changed (protocol S4).
 //!
-//! All chunks before the cursor are equal, and stay equal because the predecessor forwards every update (W9). This
-//! holds within one version of the chain, and in the next version if the same target is still syncing. When a version
-//! was missed, the predecessor may have changed chunks alone, or the target may have lost its disk: then the walk
-//! starts at the first chunk again. That is cheap, because equal chunks are only compared.
+//! All chunks before the cursor are equal, and stay equal because the predecessor forwards every
+//! update (W9). This holds within one version of the chain, and in the next version if the same
+//! target is still syncing. When a version was missed, the predecessor may have changed chunks
+//! alone, or the target may have lost its disk: then the walk starts at the first chunk again. That
+//! is cheap, because equal chunks are only compared.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,8 @@ use types::{
 
 use crate::replica::sync::FIRST_CHUNK;
 
-/// Chunks that are skipped at most. With more of them the walk stops where it is, because such a disk should not
-/// resync others.
+/// Chunks that are skipped at most. With more of them the walk stops where it is, because such a
+/// disk should not resync others.
 const LEFT_MAX: usize = 1000;
 
 /// How far the resync of a successor has come, and in which version of the chain.
@@ -82,8 +83,9 @@ impl Walk {
     }
 }
 
-/// Whether a failure concerns one chunk only, so that others may still be sent. A chunk that is locked or slow is
-/// tried again at the end as well. `reach` finds a successor that does not answer at all.
+/// Whether a failure concerns one chunk only, so that others may still be sent. A chunk that is
+/// locked or slow is tried again at the end as well. `reach` finds a successor that does not answer
+/// at all.
 pub(super) fn is_about_one_chunk(code: StatusCode) -> bool {
     matches!(
         code,
@@ -119,7 +121,8 @@ mod tests {
             let walk = Walk::resume(Some(far()), SYNCING, ChainVersion(version));
             assert_eq!((walk.cursor, walk.version.0), (chunk(5000), version));
             assert_eq!(walk.left, [chunk(3)].into());
-            // The successor was told under one version of the chain. Under the next one it has to be told again.
+            // The successor was told under one version of the chain. Under the next one it has to
+            // be told again.
             assert_eq!(walk.finished, version == 7);
         }
     }

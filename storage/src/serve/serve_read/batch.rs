@@ -1,7 +1,8 @@
 //! All reads of one request (protocol D4, BA4).
 //!
-//! One pass looks up all chunks. The reads of each disk are submitted together and answered together. Only a read that needs more gets a future of
-//! its own: one that has to ask the head, whose blocks are in the log, or that fails.
+//! One pass looks up all chunks. The reads of each disk are submitted together and answered
+//! together. Only a read that needs more gets a future of its own: one that has to ask the head,
+//! whose blocks are in the log, or that fails.
 
 use std::sync::Arc;
 
@@ -28,8 +29,8 @@ use crate::{
 
 /// Ranges of one request that are read at a time, as long as they are small.
 const READS_PARALLEL: usize = 64;
-/// Bytes of one request that are read at a time; one range is always read. They are held until the caller has
-/// accepted them.
+/// Bytes of one request that are read at a time; one range is always read. They are held until the
+/// caller has accepted them.
 const READS_BYTES: u32 = CHUNK_SIZE_MAX;
 
 type Numbered = Vec<(u16, Result<ReadDone, Status>)>;
@@ -161,7 +162,8 @@ impl DiskReads {
     }
 }
 
-/// The targets that had their lease and the right version of their chain after the request had arrived.
+/// The targets that had their lease and the right version of their chain after the request had
+/// arrived.
 struct Serving<'a> {
     node: &'a Node,
     now: common::env::Instant,
@@ -237,7 +239,8 @@ async fn read_disk(
         let failed = |number| (number, counted(Err(status.clone())));
         parts.iter().map(|it| failed(it.0)).collect()
     };
-    // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with them.
+    // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with
+    // them.
     let permit = match pushed {
         0 => Ok(None),
         _ => incoming.permit_push(pushed).await.map(Some),

@@ -30,9 +30,9 @@ impl Hostile {
         self.env.random_below(limit.max(1))
     }
 
-    /// The encoding of `value` in which about `rate` of a thousand values are replaced. Numbers become 0, the largest,
-    /// a neighbour or random; lists become empty or long, or announce more than they have; texts become long or
-    /// invalid.
+    /// The encoding of `value` in which about `rate` of a thousand values are replaced. Numbers
+    /// become 0, the largest, a neighbour or random; lists become empty or long, or announce more
+    /// than they have; texts become long or invalid.
     ///
     /// # Panics
     /// For types without a postcard encoding, which no message is.
@@ -61,7 +61,8 @@ impl Hostile {
         damaged
     }
 
-    /// The bytes cut at each position, and with each bit flipped. A sample of both when there are many.
+    /// The bytes cut at each position, and with each bit flipped. A sample of both when there are
+    /// many.
     pub fn cuts_and_flips(&self, bytes: &[u8]) -> Vec<Vec<u8>> {
         let mut bodies = Vec::new();
         for at in self.sample(bytes.len()) {
@@ -125,7 +126,8 @@ impl Case {
         }
     }
 
-    /// One hostile body: usually well-formed nonsense, sometimes the valid request, a damaged one, or random bytes.
+    /// One hostile body: usually well-formed nonsense, sometimes the valid request, a damaged one,
+    /// or random bytes.
     pub fn draw(&self, hostile: &Hostile) -> Vec<u8> {
         match hostile.below(20) {
             0 => self.plain.clone(),

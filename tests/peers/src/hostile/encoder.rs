@@ -1,5 +1,5 @@
-//! An encoder for postcard that replaces some of the values. With a rate of 0 it writes what postcard writes, which a
-//! test checks.
+//! An encoder for postcard that replaces some of the values. With a rate of 0 it writes what
+//! postcard writes, which a test checks.
 
 use common::env::Env;
 use postcard::Error;

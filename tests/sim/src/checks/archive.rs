@@ -1,6 +1,8 @@
-//! Files with several stripes, which are changed, coded, turned back and read while the faults last (protocol EC1 to EC11).
+//! Files with several stripes, which are changed, coded, turned back and read while the faults last
+//! (protocol EC1 to EC11).
 //!
-//! One task does all of this through random clients, so each file has a known content. A file whose change has failed is forgotten.
+//! One task does all of this through random clients, so each file has a known content. A file whose
+//! change has failed is forgotten.
 
 use std::{collections::BTreeMap, ops::Range, path::Path, sync::Arc, time::Duration};
 
@@ -99,7 +101,8 @@ async fn read_to_buffer(
         .unwrap_or_default())
 }
 
-/// Reads as a ring does, into the memory of a program (protocol ZC2). Also returns how many bytes were copied.
+/// Reads as a ring does, into the memory of a program (protocol ZC2). Also returns how many bytes
+/// were copied.
 pub(crate) async fn land(
     files: &FileSystem,
     handle: HandleId,
@@ -478,7 +481,8 @@ impl Archive {
         Ok(())
     }
 
-    /// After the faults: all shards exist, a new file is coded, and all coded files can be read without as many nodes as the code allows.
+    /// After the faults: all shards exist, a new file is coded, and all coded files can be read
+    /// without as many nodes as the code allows.
     pub(crate) async fn finish(
         task: Task<Self>,
         world: &mut World,

@@ -1,8 +1,9 @@
 //! Checks C3 and M1.
 //!
-//! C3: a target joins a chain as Offline, and leaves it only while the chain does not rely on it. At most one target is Syncing, directly after the last Serving
-//! one. A target is LastServing only while none is Serving. If no target serves, the chain can return only through a
-//! LastServing target. M1: versions only rise.
+//! C3: a target joins a chain as Offline, and leaves it only while the chain does not rely on it.
+//! At most one target is Syncing, directly after the last Serving one. A target is LastServing only
+//! while none is Serving. If no target serves, the chain can return only through a LastServing
+//! target. M1: versions only rise.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Checks D2, L7 and W11: reads and writes of a chunk are linearizable. This includes the reads after the end of the
-//! faults, so no acknowledged write is lost.
+//! Checks D2, L7 and W11: reads and writes of a chunk are linearizable. This includes the reads
+//! after the end of the faults, so no acknowledged write is lost.
 
 use std::ops::Range;
 
@@ -15,7 +15,8 @@ pub fn check(history: &History, chunks: Range<u32>) -> (Vec<String>, u32) {
     judge_all(histories)
 }
 
-/// Checks files. Reads and writes of several cells are not atomic there, so each cell has a history of its own.
+/// Checks files. Reads and writes of several cells are not atomic there, so each cell has a history
+/// of its own.
 pub(crate) fn check_files(
     history: &History,
     files: impl Iterator<Item = u32>,
@@ -33,8 +34,9 @@ pub(crate) fn check_files(
     judge_all(histories)
 }
 
-/// A write that runs while another client truncates the file may be seen, be cut, and be seen again, until it returns (protocol L5). So it may
-/// take effect once more, before the last of these truncates has ended and before it returns.
+/// A write that runs while another client truncates the file may be seen, be cut, and be seen
+/// again, until it returns (protocol L5). So it may take effect once more, before the last of these
+/// truncates has ended and before it returns.
 fn add_early_writes(operations: &mut Vec<Operation>, cell: usize) {
     let end = |operation: &Operation| operation.ended.unwrap_or(u64::MAX);
     let cuts: Vec<Operation> = operations

@@ -1,8 +1,9 @@
-//! Checks W10 and S2: when all targets of a chain serve and no update is in progress, they have the same chunks in the
-//! same versions with the same content, and no version is pending.
+//! Checks W10 and S2: when all targets of a chain serve and no update is in progress, they have the
+//! same chunks in the same versions with the same content, and no version is pending.
 //!
-//! The exception is a marker that is pending at the head. Its metadata server has died during a seal, and the file has been closed since,
-//! so that no server repeats it. No stack relies on such a marker (protocol LY4).
+//! The exception is a marker that is pending at the head. Its metadata server has died during a
+//! seal, and the file has been closed since, so that no server repeats it. No stack relies on such
+//! a marker (protocol LY4).
 
 use types::{
     chunk::{ChunkId, ChunkMeta},

@@ -1,5 +1,5 @@
-//! A synced write is never replaced by one that was closed before it began, and a closed write is seen by each later open while its client
-//! has the write lease (protocol DU1 to DU3).
+//! A synced write is never replaced by one that was closed before it began, and a closed write is
+//! seen by each later open while its client has the write lease (protocol DU1 to DU3).
 
 use std::ops::Range;
 
@@ -26,7 +26,8 @@ pub(crate) struct Event {
     pub(crate) time: Range<Instant>,
 }
 
-/// The violations in the history of one file. Unless all writers have kept their leases, writes that were only closed may be lost.
+/// The violations in the history of one file. Unless all writers have kept their leases, writes
+/// that were only closed may be lost.
 pub(crate) fn check(events: &[Event], keep_leases: bool) -> Vec<String> {
     let (reads, writes): (Vec<_>, Vec<_>) = events.iter().partition(|it| it.kind == Kind::Read);
     let mut broken = Vec::new();

@@ -1,4 +1,5 @@
-//! Coded files in clusters that lose chosen nodes and shards at chosen moments (protocol EC5 to EC9).
+//! Coded files in clusters that lose chosen nodes and shards at chosen moments
+//! (protocol EC5 to EC9).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -172,7 +173,8 @@ async fn open_without_leases(
     Ok((files, opened.handle))
 }
 
-/// A client without leases, such as that of Python, reads a coded file whose stack is too old. It copies no byte, and sees a change.
+/// A client without leases, such as that of Python, reads a coded file whose stack is too old. It
+/// copies no byte, and sees a change.
 ///
 /// # Errors
 /// What has failed.
@@ -204,7 +206,8 @@ pub fn reads_without_leases() -> Result<Vec<String>, String> {
     })
 }
 
-/// Such a client has a coded file open that is overwritten and removed, while a snapshot keeps the old bytes.
+/// Such a client has a coded file open that is overwritten and removed, while a snapshot keeps the
+/// old bytes.
 ///
 /// # Errors
 /// What has failed.
@@ -263,7 +266,8 @@ pub fn missing_shard(mistake: Option<Mistake>) -> Result<Vec<String>, String> {
     })
 }
 
-/// A node dies in the middle of a conversion. With `is_lost`, it never returns, and is rebuilt meanwhile.
+/// A node dies in the middle of a conversion. With `is_lost`, it never returns, and is rebuilt
+/// meanwhile.
 ///
 /// # Errors
 /// What has failed.
@@ -292,7 +296,8 @@ pub fn death_during_a_conversion(
                 if is_lost { End::DiskLost } else { End::Killed },
                 Gone::Silent,
             );
-            // The conversion can end only after a rebuild. By this deadline, the writes of all stripes have timed out.
+            // The conversion can end only after a rebuild. By this deadline, the writes of all
+            // stripes have timed out.
             let (env, deadline) = (&world.context.env, Duration::from_secs(150));
             if let Ok(ended) = env.timeout(deadline, archive.until_coded(0)).await {
                 ended?;
@@ -367,7 +372,8 @@ pub struct Rebuild {
     pub members: usize,
     /// The bytes of their shards.
     pub lost_bytes: u64,
-    /// What all storage nodes have sent until the groups were complete, with the copies of some replicas and with heartbeats.
+    /// What all storage nodes have sent until the groups were complete, with the copies of some
+    /// replicas and with heartbeats.
     pub sent_bytes: u64,
     /// The most that one node has sent.
     pub most_sent_bytes: u64,
@@ -375,7 +381,8 @@ pub struct Rebuild {
     pub senders: usize,
     /// The nodes that have got a member.
     pub receivers: usize,
-    /// The simulated time from the first move until then. Disks and links take up to 1 ms for an operation of any size.
+    /// The simulated time from the first move until then. Disks and links take up to 1 ms for an
+    /// operation of any size.
     pub took: Duration,
 }
 
@@ -387,7 +394,8 @@ pub fn rebuild(nodes: u32) -> Result<Rebuild, String> {
     let (groups, mut cost) = (default_count(nodes as usize, 11), Rebuild::default());
     let broken = with_groups(nodes, "8+3", groups, None, async |world, archive| {
         let (env, network) = (world.context.env.clone(), world.context.network.clone());
-        // Without zeros, because shards that end with them are shorter, and the traffic would depend on the seed.
+        // Without zeros, because shards that end with them are shorter, and the traffic would
+        // depend on the seed.
         let mut pattern = (1..=251_u8).cycle();
         for _ in 0..groups {
             let bytes = Vec::from_iter(pattern.by_ref().take(4 * 8 * CHUNK_SIZE as usize));

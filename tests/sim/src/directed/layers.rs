@@ -22,7 +22,8 @@ use crate::{
 /// Longer than a merge and the removal of its old layers take.
 const MERGED: Duration = Duration::from_secs(30);
 
-/// Enough for a close and for a clone, and less than the time for which a silent client keeps its leases.
+/// Enough for a close and for a clone, and less than the time for which a silent client keeps its
+/// leases.
 const MOMENT: Duration = Duration::from_millis(500);
 
 /// A mount that has the file open.
@@ -309,7 +310,8 @@ async fn late_seal(env: &Env, one: &Mount, other: &Mount) -> Result<bool, Status
     reader.sees([2, 1, 1, 1]).await
 }
 
-/// A writer is cut off for a moment, and `close` may return before its data is sent. The second time, the file has no top.
+/// A writer is cut off for a moment, and `close` may return before its data is sent. The second
+/// time, the file has no top.
 async fn closed_early(world: &World, early: &Mount, other: &Mount) -> Result<bool, Status> {
     let (env, network, root, mut is_right) = (
         &world.context.env,

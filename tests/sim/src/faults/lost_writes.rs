@@ -1,6 +1,8 @@
-//! All storage nodes lose power, and one disk returns without its last synced writes, before the others (protocol DU4, DU5).
+//! All storage nodes lose power, and one disk returns without its last synced writes, before the
+//! others (protocol DU4, DU5).
 //!
-//! No other fault begins meanwhile: together with the loss of the good replicas, this one would lose data in any system.
+//! No other fault begins meanwhile: together with the loss of the good replicas, this one would
+//! lose data in any system.
 
 use std::time::Duration;
 

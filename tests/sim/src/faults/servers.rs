@@ -10,8 +10,8 @@ use crate::{load, metadata::Metadata, scenario::Load, world::World};
 /// Long enough for servers to retire one that they cannot reach (protocol MS7).
 const APART: Duration = Duration::from_secs(6);
 
-/// Cuts a server off from all other servers, and from nothing else. So it goes on granting leases while it is retired. Returns when the links
-/// are repaired.
+/// Cuts a server off from all other servers, and from nothing else. So it goes on granting leases
+/// while it is retired. Returns when the links are repaired.
 pub(super) async fn keep_apart(world: &World) {
     let context = &world.context;
     let Some(name) = world.metadata[pick(world, world.metadata.len())].name() else {
@@ -25,8 +25,8 @@ pub(super) async fn keep_apart(world: &World) {
     context.network.join();
 }
 
-/// Cuts a server off from some of the other servers, its clients and its store. With all of them, it is as if it hung. The caller repairs the
-/// links at this time.
+/// Cuts a server off from some of the other servers, its clients and its store. With all of them,
+/// it is as if it hung. The caller repairs the links at this time.
 pub(super) fn trouble(world: &World, until: Instant) {
     let (context, server) = (
         &world.context,

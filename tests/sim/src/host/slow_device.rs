@@ -1,4 +1,5 @@
-//! A disk in memory with latency, so that messages, timers and losses of power can occur during its operations.
+//! A disk in memory with latency, so that messages, timers and losses of power can occur during its
+//! operations.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Several reads or writes in one call of a client. They share requests, but each is an operation of its own.
+//! Several reads or writes in one call of a client. They share requests, but each is an operation
+//! of its own.
 
 use client::{RangeRead, RangeWritten, ReadRange, WriteRange};
 use types::{id::InodeId, layout::Layout};

@@ -39,7 +39,8 @@ pub(crate) struct Mount {
     root: Identity,
     /// The directory of the files, unless that is the top directory.
     pub(super) directory: Option<InodeId>,
-    /// Whether writes to the files that stay open are synced. Otherwise a snapshot may lack them (protocol SN4).
+    /// Whether writes to the files that stay open are synced. Otherwise a snapshot may lack them
+    /// (protocol SN4).
     pub(super) syncs: bool,
     /// The offset of the first cell in each file.
     pub(super) origin: u64,
@@ -111,8 +112,9 @@ impl Mount {
         let _exists = found.expect("the client is connected").await.is_ok();
     }
 
-    /// Performs one operation as a program does. Returns what a read has read. Every third file stays open, and is locked for each operation.
-    /// All others are used by name and closed each time.
+    /// Performs one operation as a program does. Returns what a read has read. Every third file
+    /// stays open, and is locked for each operation. All others are used by name and closed each
+    /// time.
     pub(super) async fn perform(&self, chunk: u32, action: Action) -> Result<Vec<u8>, Status> {
         if is_locked(chunk) {
             let done = self.files.operation(self.perform_locked(chunk, action));
@@ -271,7 +273,8 @@ impl Mount {
         written.and(closed).map(|()| Vec::new())
     }
 
-    /// Writes a new file and gives it the name of the old one, as programs do that must not leave half a file behind.
+    /// Writes a new file and gives it the name of the old one, as programs do that must not leave
+    /// half a file behind.
     async fn replace(&self, name: &[u8], first: usize, value: u64) -> Result<Vec<u8>, Status> {
         let new = format!("new-{}-{value}", self.number).into_bytes();
         let bytes = cell_bytes(value).repeat(CELLS);

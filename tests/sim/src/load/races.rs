@@ -1,7 +1,9 @@
 //! Races between a change and the first use of its file on other hosts (protocol MS2 to MS9).
 //!
-//! Marks and write leases are decided when a host uses a directory or a file for the first time, which long-lived clients rarely do. So each race
-//! has new clients, a new file and mostly a new directory. The others read at the moment at which a change returns, so that they use what they have cached.
+//! Marks and write leases are decided when a host uses a directory or a file for the first time,
+//! which long-lived clients rarely do. So each race has new clients, a new file and mostly a new
+//! directory. The others read at the moment at which a change returns, so that they use what they
+//! have cached.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,7 +24,8 @@ const CLIENTS: u32 = 3;
 const RACES: u32 = 3;
 /// The most lookups of a client beside one change.
 const LOOKUPS_MAX: u32 = 24;
-/// A client keeps its write leases during a pause of this length, also if servers are away after it.
+/// A client keeps its write leases during a pause of this length, also if servers are away after
+/// it.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
 /// How many clients the races add to those of the scenario.
@@ -100,7 +103,8 @@ impl Races {
         Ok(())
     }
 
-    /// The first client changes the file, and sometimes the second one too. The others look it up meanwhile.
+    /// The first client changes the file, and sometimes the second one too. The others look it up
+    /// meanwhile.
     async fn step(&self, clients: &[SimClient], file: u32, cell: usize) {
         let changers = clients.len().min(1 + usize::from(self.one_in(3)));
         let running: &Running =
@@ -109,7 +113,8 @@ impl Races {
             let env = &self.context.env;
             env.sleep(self.up_to(Duration::from_millis(30))).await;
             let _written_down = client.run(file, self.change(client, cell)).await;
-            // A client that is still writing reads its own buffer, also if the chain has a later write by now.
+            // A client that is still writing reads its own buffer, also if the chain has a later
+            // write by now.
             let others = clients
                 .iter()
                 .filter(|it| !running.lock().contains(&it.number));
@@ -123,7 +128,8 @@ impl Races {
         self.read(clients, file, 2).await;
     }
 
-    /// Most changes give the file another length or its name another inode, because clients cache these.
+    /// Most changes give the file another length or its name another inode, because clients cache
+    /// these.
     fn change(&self, client: &SimClient, cell: usize) -> Action {
         match client.below(8) {
             0 | 1 if cell > 0 => client.write(0, CELLS),

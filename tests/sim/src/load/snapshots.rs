@@ -1,7 +1,8 @@
 //! Takes snapshots and clones of the files while clients change them (protocol SN4, LY5).
 //!
-//! In the history, each one is a read of all files that ends when it exists. Its content is read later, and again before it is removed.
-//! Meanwhile, the files of clones go to the trash and come back.
+//! In the history, each one is a read of all files that ends when it exists. Its content is read
+//! later, and again before it is removed. Meanwhile, the files of clones go to the trash and come
+//! back.
 
 use std::{path::Path, time::Duration};
 
@@ -44,7 +45,8 @@ pub(crate) struct Snapshots {
     pub(crate) clients: Vec<SimClient>,
 }
 
-/// Gives all clients a directory for their files that can be a fileset. A chunk ends between two cells of each file.
+/// Gives all clients a directory for their files that can be a fileset. A chunk ends between two
+/// cells of each file.
 pub(crate) async fn prepare(clients: &mut [SimClient]) -> Result<(), Status> {
     let directory = clients[0].mount().make_directory(0).await?;
     let cells = 1 + u64::from(clients[0].below(CELLS as u32 - 1));

@@ -1,7 +1,9 @@
-//! A cluster of the size of 3FS: how long its managers take for large events, and what these cost them.
+//! A cluster of the size of 3FS: how long its managers take for large events, and what these cost
+//! them.
 //!
-//! Managers, storage nodes, engines and clients are the real ones. The times are simulated, so they consist of timeouts, pauses and
-//! round trips. The processor time is real. It is that of the tasks of all three managers, without system calls for a network and without TLS.
+//! Managers, storage nodes, engines and clients are the real ones. The times are simulated, so they
+//! consist of timeouts, pauses and round trips. The processor time is real. It is that of the tasks
+//! of all three managers, without system calls for a network and without TLS.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -30,7 +32,8 @@ use crate::{
     world::World,
 };
 
-/// The idle cluster is measured for this long. That is one period of the watches of the map, and two of the sessions.
+/// The idle cluster is measured for this long. That is one period of the watches of the map, and
+/// two of the sessions.
 const IDLE: Duration = Duration::from_secs(20);
 /// No event may take longer.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -73,7 +76,8 @@ struct Trial<'a> {
     report: &'a mut dyn FnMut(Cost),
 }
 
-/// Creates a cluster with the chains that `penstock admin chain create` makes by default. It loses a node, a rack and its leader, and restarts.
+/// Creates a cluster with the chains that `penstock admin chain create` makes by default. It loses
+/// a node, a rack and its leader, and restarts.
 ///
 /// # Errors
 /// What has failed.
@@ -190,7 +194,8 @@ impl Trial<'_> {
             .map_err(|_| format!("timed out: {what}"))
     }
 
-    /// Waits until all clients have the present map, and reports what has happened since the previous call.
+    /// Waits until all clients have the present map, and reports what has happened since the
+    /// previous call.
     async fn ended(&mut self, event: &'static str) -> Result<(), String> {
         let (context, map) = (self.world.context.clone(), self.map().await?);
         let is_known = |trial: &Self| {

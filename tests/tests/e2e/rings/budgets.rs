@@ -1,5 +1,6 @@
-//! What a read through a ring costs in the mount and in the storage node, in the steady state (protocol BA3 and BA4). The program allocates nothing
-//! for a small read, and its system calls are counted with the others.
+//! What a read through a ring costs in the mount and in the storage node, in the steady state
+//! (protocol BA3 and BA4). The program allocates nothing for a small read, and its system calls are
+//! counted with the others.
 
 use std::fs::{self, File};
 
@@ -63,8 +64,10 @@ impl Reader {
         }
     }
 
-    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes that the mount has copied. Also whether this is the steady
-    /// state. If a thread of the mount has lost its processor during an access to the memory, it watches each access for a while (protocol U8).
+    /// For each read: allocations, readings of the clock, system calls, and the share of the bytes
+    /// that the mount has copied. Also whether this is the steady state. If a thread of the mount
+    /// has lost its processor during an access to the memory, it watches each access for a while
+    /// (protocol U8).
     fn costs(&self, rounds: usize, batch: usize, length: usize) -> ([f64; 4], bool) {
         let services = ["mount", "storage-1"].map(|name| self.cluster.service(name).admin_address);
         let names = [

@@ -21,7 +21,8 @@ const DIRECTORY: &str = "PENSTOCK_TEST_RING_DIR";
 /// How long it may take until nothing is left of a program.
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// This is not a test: the programs that are killed run in it. Each writes and reads a file through rings, forever.
+/// This is not a test: the programs that are killed run in it. Each writes and reads a file through
+/// rings, forever.
 #[test]
 #[ignore = "another test starts it as a process"]
 fn ring_process() {
@@ -113,8 +114,8 @@ pub(super) fn nothing_is_left(mount: u32, before: &(Vec<String>, usize)) {
     });
 }
 
-/// What the process has open or mapped, and the number of its Unix sockets. Waits until that no longer changes: the process
-/// closes its copies of what it sends to a program a moment later.
+/// What the process has open or mapped, and the number of its Unix sockets. Waits until that no
+/// longer changes: the process closes its copies of what it sends to a program a moment later.
 pub(super) fn open_in(mount: u32) -> (Vec<String>, usize) {
     let look = || {
         let mut names = [descriptors(mount), mappings(mount)].concat();
@@ -193,7 +194,8 @@ fn programs_see_the_death_of_the_mount(cluster: &Cluster, pid: u32) {
         program.write(&registered, 0, &content(8 * MIB)),
         8 * MIB as i64
     );
-    // Otherwise the metadata server would know the length only when the session of the killed mount has expired.
+    // Otherwise the metadata server would know the length only when the session of the killed mount
+    // has expired.
     file.sync_all().expect("files can be synced");
     let io = Io {
         memory: &program.memory,

@@ -1,5 +1,6 @@
-//! A program that writes random values into everything that it shares with the mount, while I/Os are under way. It may
-//! damage only its own files and memory, and must not slow other programs down without a bound.
+//! A program that writes random values into everything that it shares with the mount, while I/Os
+//! are under way. It may damage only its own files and memory, and must not slow other programs
+//! down without a bound.
 
 use std::{
     fs::{self, File},
@@ -36,7 +37,8 @@ use super::{MIB, Program, content, death};
 const SEED: u64 = 21;
 const ENTRIES: u32 = 64;
 const MEMORY: u64 = 8 << 20;
-/// The longest read of another program. Without the hostile program, each takes less than a millisecond.
+/// The longest read of another program. Without the hostile program, each takes less than a
+/// millisecond.
 const READ_MAX: Duration = Duration::from_secs(5);
 /// The most additional memory of the mount: the buffers of large I/Os, and the write buffer.
 const MOUNT_BYTES_MAX: u64 = 1 << 30;

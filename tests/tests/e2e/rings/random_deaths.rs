@@ -1,17 +1,20 @@
-//! Programs, the mount and storage nodes are killed at random while programs read and write through rings.
+//! Programs, the mount and storage nodes are killed at random while programs read and write through
+//! rings.
 //!
-//! Each program has a file of its own, and writes blocks that tell where and when they were written. It notes what it
-//! has written in a local file, so its file can be checked after its death, too. These rules are checked:
+//! Each program has a file of its own, and writes blocks that tell where and when they were
+//! written. It notes what it has written in a local file, so its file can be checked after its
+//! death, too. These rules are checked:
 //!
-//! - A completed write is there, whatever dies later (protocol U6). A write without a result is there or not, in each
-//!   block.
-//! - When the mount dies, all I/Os under way end at once. They have succeeded or return ENOTCONN (protocol U9). The
-//!   programs continue with the next mount.
+//! - A completed write is there, whatever dies later (protocol U6). A write without a result is
+//!   there or not, in each block.
+//! - When the mount dies, all I/Os under way end at once. They have succeeded or return ENOTCONN
+//!   (protocol U9). The programs continue with the next mount.
 //! - When a storage node dies, I/Os take longer, but none fails.
-//! - The mount keeps no descriptor, socket or memory of a dead program, and nothing of a dead mount is left.
+//! - The mount keeps no descriptor, socket or memory of a dead program, and nothing of a dead mount
+//!   is left.
 //!
-//! The files have their full length from the beginning. Otherwise the length would be uncertain for a minute after the
-//! death of a mount (protocol L2 and M7).
+//! The files have their full length from the beginning. Otherwise the length would be uncertain for
+//! a minute after the death of a mount (protocol L2 and M7).
 
 mod notes;
 mod program;
@@ -39,8 +42,8 @@ use super::{
     death::{nothing_is_left, open_in},
 };
 
-/// `PENSTOCK_SEED` changes it. It determines which processes are killed and the pauses between the deaths, but not the
-/// timing of the processes.
+/// `PENSTOCK_SEED` changes it. It determines which processes are killed and the pauses between the
+/// deaths, but not the timing of the processes.
 const SEED: u64 = 22;
 /// The programs that run at the same time.
 const PROGRAMS: usize = 3;
@@ -60,8 +63,8 @@ enum Victim {
     StorageNode,
 }
 
-/// The victims of 20 deaths, in random order. A program is replaced in a tenth of a second, a mount in about a second,
-/// and a storage node in several seconds.
+/// The victims of 20 deaths, in random order. A program is replaced in a tenth of a second, a mount
+/// in about a second, and a storage node in several seconds.
 const VICTIMS: [(Victim, usize); 3] = [
     (Victim::Program, 17),
     (Victim::Mount, 2),
@@ -111,7 +114,8 @@ impl Deaths {
     fn new() -> Self {
         let cluster = Cluster::up(&["--storage", "3", "--replicas", "3"]);
         fs::create_dir_all(cluster.local("notes")).expect("a directory can be made");
-        // This process checks files through rings, too. Its connection stays open until the mount ends.
+        // This process checks files through rings, too. Its connection stays open until the mount
+        // ends.
         let session = Session::at(&cluster.mount());
         drop(session.expect("the mount has rings"));
         let open = open_in(cluster.serving_pid());
@@ -166,7 +170,8 @@ impl Deaths {
         match self.choose() {
             Victim::Program => {
                 self.kill_program();
-                // The next process may die while the mount still releases this program, or while the new one starts.
+                // The next process may die while the mount still releases this program, or while
+                // the new one starts.
                 if self.rng.random() {
                     return;
                 }

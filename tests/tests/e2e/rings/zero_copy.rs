@@ -1,4 +1,5 @@
-//! Large I/Os use the memory of the program, and are right whatever disks, replicas and the program do (protocol ZC2 to ZC7).
+//! Large I/Os use the memory of the program, and are right whatever disks, replicas and the program
+//! do (protocol ZC2 to ZC7).
 
 mod coded;
 
@@ -104,7 +105,8 @@ fn two_replicas_on(nodes: &str, transport: &str) -> Cluster {
     if transport != "rdma" {
         return Cluster::up(&options);
     }
-    // The first start only writes the configuration. Leases must be longer than usual, because the processor is emulated.
+    // The first start only writes the configuration. Leases must be longer than usual, because the
+    // processor is emulated.
     let cluster = Cluster::prepare();
     let _is_not_ready = cluster.dev_up(&[&options[..], &["--timeout", "1"]].concat());
     cluster.dev(&["down"]).expect_ok("dev down");
@@ -143,7 +145,8 @@ fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
     );
     assert!(of_mount(cluster, "ring_copied_bytes_total") - before <= 5.0);
     opened.sync_all().expect("it can be synced");
-    // A second replica answers into a buffer. How often that happens depends on the load of the machine.
+    // A second replica answers into a buffer. How often that happens depends on the load of the
+    // machine.
     let copied = || {
         let [bytes, hedged] = ["ring_copied_bytes_total", "client_hedged_reads_won_total"]
             .map(|name| metrics::sum(admin_address, name));
@@ -315,7 +318,8 @@ enum Mount {
     Dies,
 }
 
-/// Traces a thread of a process for 6 s. If the process is killed meanwhile, it exists until then, like one whose threads wait in the kernel.
+/// Traces a thread of a process for 6 s. If the process is killed meanwhile, it exists until then,
+/// like one whose threads wait in the kernel.
 fn hold_back_the_end_of(pid: u32) -> Killed {
     const SEIZE: &str = "import ctypes, os, sys, time
 thread = next(int(it) for it in os.listdir(f'/proc/{sys.argv[1]}/task') if it != sys.argv[1])
@@ -333,7 +337,8 @@ time.sleep(6)";
     tracer
 }
 
-/// ZC5. The node that is suspended answers when it continues, also to a mount whose process was killed. The mount is dead afterwards.
+/// ZC5. The node that is suspended answers when it continues, also to a mount whose process was
+/// killed. The mount is dead afterwards.
 fn expect_no_late_write(cluster: &Cluster, memories: &Memories) {
     // Its pieces are read at the same time, and so from both replicas.
     const LENGTH: usize = 6 * MIB;
@@ -358,7 +363,8 @@ fn expect_no_late_write(cluster: &Cluster, memories: &Memories) {
             );
         }
         let tracer = (fate != Mount::Lives).then(|| hold_back_the_end_of(serving));
-        // For a moment, the other node is suspended too, so that no read ends before the mount does.
+        // For a moment, the other node is suspended too, so that no read ends before the mount
+        // does.
         let both = [node, cluster.pid("storage-2")];
         both.into_iter()
             .for_each(|node| process::signal(node, Signal::STOP));
@@ -457,7 +463,8 @@ fn expect_equal_replicas(cluster: &Cluster, memories: &Memories) {
     assert!(first == bytes && (0..10).all(|_| read() == bytes));
 }
 
-/// ZC6. The node has the request of a mount that is killed. The program changes its bytes, which the next process then writes.
+/// ZC6. The node has the request of a mount that is killed. The program changes its bytes, which
+/// the next process then writes.
 fn expect_no_old_write(cluster: &Cluster, memories: &Memories) {
     let Program { memory, writes, .. } = &memories.program;
     let opened = create(&cluster.mount().join("killed"));

@@ -128,17 +128,20 @@ impl InodeState {
         self.had_holes
     }
 
-    /// Whether chunks hold all bytes that are not buffered, as far as this client knows (protocol DU10).
+    /// Whether chunks hold all bytes that are not buffered, as far as this client knows
+    /// (protocol DU10).
     pub(crate) fn is_dense(&self) -> bool {
         !self.had_holes && !self.has_holes && !self.is_unsure && self.attributes.inode.is_dense()
     }
 
-    /// Whether a truncate that failed here may still happen, and how many attempts to complete it have failed.
+    /// Whether a truncate that failed here may still happen, and how many attempts to complete it
+    /// have failed.
     pub(crate) fn unended_truncate(&self) -> Option<u32> {
         self.unended_truncate
     }
 
-    /// Whether the durable length is at least `end`. The caller knows that no other client has cut the file.
+    /// Whether the durable length is at least `end`. The caller knows that no other client has cut
+    /// the file.
     pub(crate) fn is_durable_up_to(&self, end: u64) -> bool {
         let is_known = !self.is_unsure && self.unended_truncate.is_none();
         let durable = self.durable.filter(|_| is_known);
@@ -150,12 +153,14 @@ impl InodeState {
         &self.leased_sessions
     }
 
-    /// Whether the metadata server asks this client before another one uses the file, also while the last session is ending.
+    /// Whether the metadata server asks this client before another one uses the file, also while
+    /// the last session is ending.
     pub(crate) fn has_write_lease(&self, is_valid: LeaseCheck<'_>) -> bool {
         matches!(self.lease, WriteLease::Held(it) | WriteLease::Returning(it) if is_valid(it.session, it.since))
     }
 
-    /// Whether this client may leave a write or a close unreported, because it holds the write lease.
+    /// Whether this client may leave a write or a close unreported, because it holds the write
+    /// lease.
     pub(crate) fn may_defer(&self, is_valid: LeaseCheck<'_>) -> bool {
         // A write removes the bits of privileges, and the metadata server does it with the report.
         matches!(self.lease, WriteLease::Held(it) if is_valid(it.session, it.since))
@@ -172,7 +177,8 @@ impl InodeState {
         !matches!(self.lease, WriteLease::None)
     }
 
-    /// The attributes for programs, if the write lease lets this client say them. Also returns since when it has the lease.
+    /// The attributes for programs, if the write lease lets this client say them. Also returns
+    /// since when it has the lease.
     pub(crate) fn own_attributes(
         &self,
         buffered: Buffered,

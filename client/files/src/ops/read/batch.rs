@@ -1,7 +1,8 @@
 //! Reads that share their work (protocol BA3), and reads into the memory of a program (ZC2).
 //!
-//! Most reads need nothing but the chains: the range is inside of the file, none of its bytes are buffered here, all chunks exist, and no other
-//! client has changed the file meanwhile. Only another read gets a future of its own, which begins again with `FileSystem::read_up_to_end`.
+//! Most reads need nothing but the chains: the range is inside of the file, none of its bytes are
+//! buffered here, all chunks exist, and no other client has changed the file meanwhile. Only
+//! another read gets a future of its own, which begins again with `FileSystem::read_up_to_end`.
 
 use std::sync::Arc;
 
@@ -111,7 +112,8 @@ impl FileSystem {
         }
     }
 
-    /// Up to where bytes that a read has just got from the chains are in a file. 0 if the metadata server has to be asked.
+    /// Up to where bytes that a read has just got from the chains are in a file. 0 if the metadata
+    /// server has to be asked.
     fn unchanged(&self, file: &OpenFile, began: Instant) -> u64 {
         if file.was_changed(self.leases(), began) {
             0
@@ -120,7 +122,8 @@ impl FileSystem {
         }
     }
 
-    /// Begins reads of open files. Each has the result and the errors of [`read_up_to_end`](Self::read_up_to_end).
+    /// Begins reads of open files. Each has the result and the errors of
+    /// [`read_up_to_end`](Self::read_up_to_end).
     pub fn read_batch(&self, reads: impl ExactSizeIterator<Item = BatchRead>) -> ReadBatch<'_> {
         let asked = Vec::with_capacity(reads.len());
         let mut batch = ReadBatch {
@@ -168,8 +171,9 @@ impl FileSystem {
         batch
     }
 
-    /// Reads a range of one chunk of an open file into the memory of a program. **A late replica may write to it until the caller has ended the
-    /// loan.** Unless the bytes are `There`, its content is undefined.
+    /// Reads a range of one chunk of an open file into the memory of a program. **A late replica
+    /// may write to it until the caller has ended the loan.** Unless the bytes are `There`, its
+    /// content is undefined.
     ///
     /// # Errors
     /// As [`read`](Self::read), and `InvalidArgument` if the range is not inside of one chunk.
@@ -230,8 +234,8 @@ impl ReadBatch<'_> {
         others.push(reading.map(move |result| (index, result)).boxed());
     }
 
-    /// Waits until reads have ended, and adds their results to `done`. Returns false if there are no more. Nothing is lost when the returned future
-    /// is dropped.
+    /// Waits until reads have ended, and adds their results to `done`. Returns false if there are
+    /// no more. Nothing is lost when the returned future is dropped.
     pub async fn next(&mut self, done: &mut Vec<BatchResult>) -> bool {
         let before = done.len();
         while done.len() == before {

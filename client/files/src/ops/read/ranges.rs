@@ -1,8 +1,9 @@
 //! Reading many ranges of open files with one call.
 //!
-//! With `land_ranges`, TCP puts the bytes of large reads into the memory of the caller (protocol ZC2). Otherwise each byte is copied once, from
-//! the buffer that the network has filled. Long ranges are read in segments. So the buffers of one call are bounded however much it reads, and
-//! bytes are copied while others are still under way.
+//! With `land_ranges`, TCP puts the bytes of large reads into the memory of the caller
+//! (protocol ZC2). Otherwise each byte is copied once, from the buffer that the network has filled.
+//! Long ranges are read in segments. So the buffers of one call are bounded however much it reads,
+//! and bytes are copied while others are still under way.
 
 use common::buf::Lending;
 use discovery::is_silence;
@@ -18,9 +19,11 @@ use crate::{FileSystem, Landed, tables::handles::HandleId};
 const SEGMENT_BYTES: usize = 4 << 20;
 /// Shorter reads share their requests, which saves more than a copy costs.
 const LANDED_MIN: usize = 128 << 10;
-/// The bytes of the segments that are read at the same time. Large reads are fastest if `ClientOptions::free_buffer_bytes` is at least this.
+/// The bytes of the segments that are read at the same time. Large reads are fastest if
+/// `ClientOptions::free_buffer_bytes` is at least this.
 const BYTES_MAX: usize = 64 << 20;
-/// How many segments are read at the same time. This many small ones fill several requests to each storage node.
+/// How many segments are read at the same time. This many small ones fill several requests to each
+/// storage node.
 const SEGMENTS_MAX: usize = 1024;
 
 /// A range of an open file, and the memory for its bytes.
@@ -55,15 +58,17 @@ struct Ended {
 }
 
 impl FileSystem {
-    /// Reads several ranges of one or several files at the same time, each into the memory that it names.
+    /// Reads several ranges of one or several files at the same time, each into the memory that it
+    /// names.
     ///
-    /// Returns for each range, in their order, how many bytes were read. This is less than the length of the range only
-    /// if the file ends before. Ranges can go beyond the end of the file, but this costs a request for its length
-    /// ([`read_up_to_end`](Self::read_up_to_end)).
+    /// Returns for each range, in their order, how many bytes were read. This is less than the
+    /// length of the range only if the file ends before. Ranges can go beyond the end of the file,
+    /// but this costs a request for its length ([`read_up_to_end`](Self::read_up_to_end)).
     ///
     /// # Errors
-    /// Each range has its own result, with the errors of [`read`](Self::read). The content of its memory is undefined
-    /// after an error. If a server that a range needs does not answer in time, ranges that were not begun fail too.
+    /// Each range has its own result, with the errors of [`read`](Self::read). The content of its
+    /// memory is undefined after an error. If a server that a range needs does not answer in time,
+    /// ranges that were not begun fail too.
     pub fn read_ranges<'a>(
         &'a self,
         ranges: Vec<FileRange<'a>>,
@@ -71,7 +76,8 @@ impl FileSystem {
         self.read_all(ranges, None)
     }
 
-    /// Does the same as [`read_ranges`](Self::read_ranges), without a copy where the transport allows that.
+    /// Does the same as [`read_ranges`](Self::read_ranges), without a copy where the transport
+    /// allows that.
     ///
     /// # Errors
     /// As `read_ranges`.
@@ -208,7 +214,8 @@ fn cut<'a>(
     }
 }
 
-/// Adds the result of a segment to that of its range, which ends where its first short segment ends.
+/// Adds the result of a segment to that of its range, which ends where its first short segment
+/// ends.
 fn add(ended: Ended, results: &mut [Result<usize, Status>]) {
     let result = &mut results[ended.range];
     match (ended.read, &mut *result) {

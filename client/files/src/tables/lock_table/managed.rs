@@ -1,5 +1,5 @@
-//! Files whose locks this client manages by itself (protocol LE9). The server has one lock for all of them, and asks for the others when
-//! another client needs a lock of the file.
+//! Files whose locks this client manages by itself (protocol LE9). The server has one lock for all
+//! of them, and asks for the others when another client needs a lock of the file.
 
 use std::time::Duration;
 
@@ -94,7 +94,8 @@ pub(crate) enum Wanted {
     Now,
     /// A task does this already, or will find out.
     Soon,
-    /// This client does not manage the locks. The server has a lock of it that is left over, and the caller releases it.
+    /// This client does not manage the locks. The server has a lock of it that is left over, and
+    /// the caller releases it.
     Never,
 }
 
@@ -155,7 +156,8 @@ impl Table {
         managed.is_some_and(|managed| managed.state == State::Returning)
     }
 
-    /// Whether the server decides about a lock even if this client manages the file, because it may have granted it already.
+    /// Whether the server decides about a lock even if this client manages the file, because it may
+    /// have granted it already.
     pub(super) fn must_ask(&self, holder: OwnerOnFile, lock: &FileLock) -> bool {
         let held = self.holders.get(&holder);
         held.is_some_and(|held| held.unanswered.has(lock)) && !self.is_returning(holder.0)
@@ -196,7 +198,8 @@ impl Table {
         }
     }
 
-    /// The lock at the server has to be released. Returns its holder, whose release the caller begins.
+    /// The lock at the server has to be released. Returns its holder, whose release the caller
+    /// begins.
     pub(super) fn end_managed(&mut self, inode: InodeId) -> Option<OwnerOnFile> {
         let managed = self.managed.remove(&inode)?;
         managed.kept.set(LocksRecord::IS_ENDING, true);
@@ -207,7 +210,8 @@ impl Table {
 }
 
 impl LockTable {
-    /// Notes that the server is about to be asked for the right to manage the locks of a file. Returns false if it must not be asked now.
+    /// Notes that the server is about to be asked for the right to manage the locks of a file.
+    /// Returns false if it must not be asked now.
     pub(crate) fn ask_to_manage(&self, inode: InodeId, losses: u64, now: Instant) -> bool {
         let table = &mut *self.table.lock();
         let contended = table.contended.get(&inode);
@@ -248,8 +252,8 @@ impl LockTable {
         }
     }
 
-    /// Another client has got locks of a file that this one has managed. So the locks here are lost, unless they were stored at the server
-    /// while it was asked. `right` is from before that.
+    /// Another client has got locks of a file that this one has managed. So the locks here are
+    /// lost, unless they were stored at the server while it was asked. `right` is from before that.
     pub(crate) fn lose(&self, inode: InodeId, right: Right, now: Instant) {
         let table = &mut *self.table.lock();
         if table.state(inode, right.losses, right.term) != Err(LocalLock::Unsure) {
@@ -264,7 +268,8 @@ impl LockTable {
         self.released.notify_waiters();
     }
 
-    /// Notes that a program releases a lock that the server knows. `None` while the locks of the file are being stored.
+    /// Notes that a program releases a lock that the server knows. `None` while the locks of the
+    /// file are being stored.
     pub(crate) fn begin_unlock(&self, inode: InodeId) -> Option<Unlocking<'_>> {
         let table = &mut *self.table.lock();
         if table.is_returning(inode) {
@@ -280,7 +285,8 @@ impl LockTable {
         self.released.notify_waiters();
     }
 
-    /// This client does not manage the locks of a file any more. Returns the holder that the caller has to release.
+    /// This client does not manage the locks of a file any more. Returns the holder that the caller
+    /// has to release.
     pub(crate) fn end_managed(&self, inode: InodeId) -> Option<OwnerOnFile> {
         let ended = self.table.lock().end_managed(inode);
         self.released.notify_waiters();
@@ -302,7 +308,8 @@ impl LockTable {
         is_managed && table.locks(inode).next().is_none()
     }
 
-    /// Whether the right to manage the locks of a file was lost, because this client was cut off from the cluster.
+    /// Whether the right to manage the locks of a file was lost, because this client was cut off
+    /// from the cluster.
     pub(crate) fn has_lost_management(&self, inode: InodeId, losses: u64) -> bool {
         let table = self.table.lock();
         let managed = table.managed.get(&inode);

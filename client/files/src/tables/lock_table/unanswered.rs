@@ -1,6 +1,7 @@
-//! Locks that a holder has requested from the server, without an answer: the request is under way, has timed out, or was made by the
-//! previous process (protocol HD3). The server may have granted them, so this client gives no conflicting lock to another program. But
-//! the holder does not have them, and only the server can say whether it gets them.
+//! Locks that a holder has requested from the server, without an answer: the request is under way,
+//! has timed out, or was made by the previous process (protocol HD3). The server may have granted
+//! them, so this client gives no conflicting lock to another program. But the holder does not have
+//! them, and only the server can say whether it gets them.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! How much data a file has after the writes of this client (protocol QU3). Pure.
 //!
-//! A chunk holds all bytes from its start up to the last one that was written. In a file with holes, the client does not know which chunks
-//! exist. So it takes everything for a hole that it has not written itself, and the result can be too high.
+//! A chunk holds all bytes from its start up to the last one that was written. In a file with
+//! holes, the client does not know which chunks exist. So it takes everything for a hole that it
+//! has not written itself, and the result can be too high.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -25,7 +26,8 @@ pub(crate) struct Filled {
     truncate_version: TruncateVersion,
     /// The greatest length at which the file had no holes.
     dense: u64,
-    /// The ends of the ranges that are known to be data, by their starts. They do not touch each other.
+    /// The ends of the ranges that are known to be data, by their starts. They do not touch each
+    /// other.
     ranges: BTreeMap<u64, u64>,
     bytes: u64,
 }
@@ -43,7 +45,8 @@ impl Filled {
             self.truncate_version = stored.truncate_version;
         }
         if stored.data < self.dense {
-            // A hole was punched. The bytes stay, because they include writes that the server does not know yet.
+            // A hole was punched. The bytes stay, because they include writes that the server does
+            // not know yet.
             self.forget_ranges();
         }
         if stored.data == stored.length && stored.length > self.dense {

@@ -15,11 +15,11 @@ use crate::cache::inode::InodeState;
 /// What this client has asked about the stack of a file. The stack itself is in `InodeState`.
 #[derive(Debug, Default)]
 pub(crate) struct LayerState {
-    /// The top that the last `Thaw` has returned, or 0. The server knows that this client writes it, which it does not know of a top
-    /// that the client has only seen.
+    /// The top that the last `Thaw` has returned, or 0. The server knows that this client writes
+    /// it, which it does not know of a top that the client has only seen.
     pub(crate) thawed: AtomicU64,
-    /// The top may have been frozen without a notice: the stack comes from the previous process, or this client has shared it. This
-    /// counts such events since the stack was last asked for.
+    /// The top may have been frozen without a notice: the stack comes from the previous process, or
+    /// this client has shared it. This counts such events since the stack was last asked for.
     pub(crate) doubts: AtomicU64,
     /// When the last answered request for the stack was sent.
     pub(crate) asked: Mutex<Option<Instant>>,

@@ -1,4 +1,5 @@
-//! What an open file has reserved in its quota, and how much of that it has used (protocol QU3, QU5).
+//! What an open file has reserved in its quota, and how much of that it has used
+//! (protocol QU3, QU5).
 
 use std::{ops::Range, time::Duration};
 
@@ -13,7 +14,8 @@ const IDLE: Duration = Duration::from_secs(5);
 /// The space of an open file in its quota.
 #[derive(Debug, Default)]
 pub(crate) struct Reservation {
-    /// Locked while a request changes the space, so that the server gets these requests in their order.
+    /// Locked while a request changes the space, so that the server gets these requests in their
+    /// order.
     pub(crate) asking: tokio::sync::Mutex<()>,
     /// Locked after the buffer and the view of the file were read.
     pub(crate) state: Mutex<State>,
@@ -32,7 +34,8 @@ pub(crate) struct State {
     pub(crate) ended: u64,
 }
 
-/// A write that has got its space. A count of the data of the file may lack it until this is dropped, so its space is not given back.
+/// A write that has got its space. A count of the data of the file may lack it until this is
+/// dropped, so its space is not given back.
 #[derive(Debug, Default)]
 #[must_use]
 pub(crate) struct Filling<'a>(Option<(&'a Reservation, u64)>);

@@ -1,5 +1,5 @@
-//! The fetched data of one file: ranges that do not overlap. Data leaves with the first read that gets it, because the
-//! page cache has it then.
+//! The fetched data of one file: ranges that do not overlap. Data leaves with the first read that
+//! gets it, because the page cache has it then.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,8 @@ use std::{
 use common::{buf::RegisteredBuf, env::Instant};
 use tokio::sync::watch;
 
-/// No read gets data whose fetch began longer than this before the read. Unused data is kept as long as this.
+/// No read gets data whose fetch began longer than this before the read. Unused data is kept as
+/// long as this.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The memory of one fetch. It counts as used until this is dropped.
@@ -175,8 +176,8 @@ impl Fetched {
         }
     }
 
-    /// Drops the data that is ready and fulfils the condition, given the end of its fetch. Returns whether a whole
-    /// fetch was in vain.
+    /// Drops the data that is ready and fulfils the condition, given the end of its fetch. Returns
+    /// whether a whole fetch was in vain.
     pub(super) fn drop_unused(&mut self, is_old: impl Fn(Instant) -> bool) -> bool {
         let mut is_wasted = false;
         self.ready.retain(|_, ready| {

@@ -1,22 +1,25 @@
 //! Recognises how the programs read one file, and decides what to fetch before they ask for it.
 //!
-//! `Pattern` does no I/O and has no clock. It is told of each read and returns the ranges to fetch. Two patterns count:
+//! `Pattern` does no I/O and has no clock. It is told of each read and returns the ranges to fetch.
+//! Two patterns count:
 //!
-//! - **Runs**: reads that adjoin each other, in either direction. The kernel sends several requests in parallel, so
-//!   they arrive in any order; a run consists of all that touch. Nothing is fetched before a run is longer than
-//!   [`BURST_READS`] of its longest reads, because the kernel answers a single page fault with up to four requests.
-//!   Then at most as much is fetched ahead as the run has read since. So a run that ends has fetched little in vain.
-//! - **Strides**: reads of the same length at a constant distance, forwards or backwards, from the fourth one on.
+//! - **Runs**: reads that adjoin each other, in either direction. The kernel sends several requests
+//!   in parallel, so they arrive in any order; a run consists of all that touch. Nothing is fetched
+//!   before a run is longer than [`BURST_READS`] of its longest reads, because the kernel answers a
+//!   single page fault with up to four requests. Then at most as much is fetched ahead as the run
+//!   has read since. So a run that ends has fetched little in vain.
+//! - **Strides**: reads of the same length at a constant distance, forwards or backwards, from the
+//!   fourth one on.
 //!
-//! How far ahead data is fetched also depends on its use: it starts with [`REACH_START`] pieces and grows up to
-//! [`REACH_MAX`] while programs use the data soon. When data is dropped unused, the reach is halved. So a slow program
-//! gets as much as it can use before the data is too old.
+//! How far ahead data is fetched also depends on its use: it starts with [`REACH_START`] pieces and
+//! grows up to [`REACH_MAX`] while programs use the data soon. When data is dropped unused, the
+//! reach is halved. So a slow program gets as much as it can use before the data is too old.
 //!
-//! Several runs and strides of one file can be under way at the same time. Random reads match neither, and nothing is
-//! fetched for them.
+//! Several runs and strides of one file can be under way at the same time. Random reads match
+//! neither, and nothing is fetched for them.
 //!
-//! Large reads backwards are common: glibc's `memcpy` copies a mapped range from its end to its start if source and
-//! destination have similar positions in their pages.
+//! Large reads backwards are common: glibc's `memcpy` copies a mapped range from its end to its
+//! start if source and destination have similar positions in their pages.
 
 use std::{cmp::Reverse, iter, ops::Range};
 
@@ -24,21 +27,25 @@ use std::{cmp::Reverse, iter, ops::Range};
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
 /// The shortest range that a run fetches.
 const PIECE_BYTES_MIN: u64 = 64 << 10;
-/// How many pieces are fetched ahead of a run, and how many reads ahead of a stride: at first, and at most. The kernel
-/// sends several requests together. With fewer pieces at first, some orders of their arrival got little read-ahead.
+/// How many pieces are fetched ahead of a run, and how many reads ahead of a stride: at first, and
+/// at most. The kernel sends several requests together. With fewer pieces at first, some orders of
+/// their arrival got little read-ahead.
 const REACH_START: u64 = 4;
 const REACH_MAX: u64 = 16;
-/// The number of requests that one page fault of a mapped file can cause, with the default value of `-o readahead`.
+/// The number of requests that one page fault of a mapped file can cause, with the default value of
+/// `-o readahead`.
 const BURST_READS: u64 = 4;
 /// Steps of equal length that make a stride.
 const STEPS_MIN: u64 = 3;
-/// How many runs and strides are remembered, and for how many reads a long run is preferred to a short one.
+/// How many runs and strides are remembered, and for how many reads a long run is preferred to a
+/// short one.
 const RUNS_MAX: usize = 32;
 const STRIDES_MAX: usize = 16;
 const LONG_RUN_READS: u64 = 1024;
 /// A stride can start at one of this many last reads, so that as many programs can read in turn.
 const STARTS_MAX: usize = 4;
-/// After this many reads for which nothing was fetched, because fetched data was not used, it is tried again.
+/// After this many reads for which nothing was fetched, because fetched data was not used, it is
+/// tried again.
 const READS_UNTIL_RETRY: u64 = 64;
 
 /// The runs and strides among the recent reads of one file.
@@ -50,7 +57,8 @@ pub(super) struct Pattern {
     strides: Vec<Stride>,
     /// The last reads that belong to no run.
     starts: Vec<Range<u64>>,
-    /// How far ahead to fetch. It grows while fetched data is used soon, and shrinks, down to 0, when it is not used.
+    /// How far ahead to fetch. It grows while fetched data is used soon, and shrinks, down to 0,
+    /// when it is not used.
     reach: u64,
     /// Reads while `reach` was 0.
     without_reach: u64,
@@ -61,7 +69,8 @@ pub(super) struct Pattern {
 struct Run {
     start: u64,
     end: u64,
-    /// The numbers of the reads that have moved the start and the end. The later one shows the direction.
+    /// The numbers of the reads that have moved the start and the end. The later one shows the
+    /// direction.
     start_moved: u64,
     end_moved: u64,
     /// The bytes that were read, and the longest read.
@@ -70,8 +79,8 @@ struct Run {
     /// Everything between these two was read or is fetched.
     fetched_from: u64,
     fetched_to: u64,
-    /// Where the kernel's longest requests begin, modulo `PIECE_BYTES`. Pieces begin there too, because a request that
-    /// is exactly one piece needs no copy.
+    /// Where the kernel's longest requests begin, modulo `PIECE_BYTES`. Pieces begin there too,
+    /// because a request that is exactly one piece needs no copy.
     phase: u64,
 }
 
@@ -99,7 +108,8 @@ impl Run {
         self.start_moved.max(self.end_moved)
     }
 
-    /// The longest gap in a run. The kernel skips pages that it already has, and may send a short request late.
+    /// The longest gap in a run. The kernel skips pages that it already has, and may send a short
+    /// request late.
     fn gap_max(&self) -> u64 {
         self.longest / 4
     }
@@ -149,7 +159,8 @@ impl Run {
 
     /// The next range to fetch, if it begins less than `window` bytes ahead.
     fn next(&mut self, window: u64, file_end: u64) -> Option<Range<u64>> {
-        // A read that needs more than one piece needs a copy, and a read of which some is missing is read twice.
+        // A read that needs more than one piece needs a copy, and a read of which some is missing
+        // is read twice.
         let unit = self.longest.max(window).max(1).next_power_of_two();
         let unit = unit.clamp(PIECE_BYTES_MIN, PIECE_BYTES);
         if self.end_moved >= self.start_moved {
@@ -208,7 +219,8 @@ impl Default for Pattern {
 }
 
 impl Pattern {
-    /// Notes a read that is not empty. Returns what to fetch, most urgent first. The file ends at `file_end`.
+    /// Notes a read that is not empty. Returns what to fetch, most urgent first. The file ends at
+    /// `file_end`.
     pub(super) fn read(&mut self, read: &Range<u64>, file_end: u64) -> Vec<Range<u64>> {
         self.reads += 1;
         if self.reach == 0 {
@@ -222,12 +234,14 @@ impl Pattern {
         if self.runs.iter().any(fills_gap) {
             return Vec::new();
         }
-        // The kernel does not read the same bytes again while it has them. So this is another pass over the file.
+        // The kernel does not read the same bytes again while it has them. So this is another pass
+        // over the file.
         self.runs.retain(|run| !contains(run));
         let mut run = Run::new(read, self.reads);
         let adjoining = self.runs.extract_if(.., |other| other.adjoins(&run));
         let mut adjoining: Vec<_> = adjoining.collect();
-        // The longest run determines the direction. The others are requests that arrived early, or were read before.
+        // The longest run determines the direction. The others are requests that arrived early, or
+        // were read before.
         adjoining.sort_by_key(|other| Reverse(other.bytes));
         let is_alone = adjoining.is_empty();
         for other in adjoining {
@@ -236,7 +250,8 @@ impl Pattern {
         let wanted = if is_alone {
             self.stride(read, file_end)
         } else {
-            // Requests that are sent together leave gaps until all have arrived. These look like strides.
+            // Requests that are sent together leave gaps until all have arrived. These look like
+            // strides.
             let is_outside = |read: &Range<u64>| read.start < run.start || read.end > run.end;
             self.strides.retain(|stride| is_outside(&stride.last));
             self.starts.retain(is_outside);
@@ -251,7 +266,8 @@ impl Pattern {
         self.reach = (self.reach + 1).min(REACH_MAX);
     }
 
-    /// Fetched data was dropped before a program asked for it: programs do not read that far, or that fast.
+    /// Fetched data was dropped before a program asked for it: programs do not read that far, or
+    /// that fast.
     pub(super) fn note_waste(&mut self) {
         self.reach /= 2;
         self.restart();

@@ -20,7 +20,8 @@ pub(crate) struct RunRecord {
 
 impl RunRecord {
     pub(crate) const EXTENT: Field<RunExtent> = Field::FIRST;
-    /// All bytes were certainly written under the write lease. For appended bytes, this field is `AppendRecord::DONE`.
+    /// All bytes were certainly written under the write lease. For appended bytes, this field is
+    /// `AppendRecord::DONE`.
     pub(crate) const LEASED: Field<bool> = Field::SECOND;
 
     /// Where the bytes lie, and how many there are.
@@ -29,8 +30,8 @@ impl RunRecord {
     }
 }
 
-/// How many bytes a run has, and the last request that has appended some. Both change at the same time, so that the next process
-/// knows whether the bytes of a request are among them.
+/// How many bytes a run has, and the last request that has appended some. Both change at the same
+/// time, so that the next process knows whether the bytes of a request are among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RunExtent(u64);
 

@@ -61,8 +61,8 @@ impl Segment {
         used
     }
 
-    /// Takes all waiting bytes with their records, and returns how much memory they use. Adjacent runs are joined, so that
-    /// they are sent as one update.
+    /// Takes all waiting bytes with their records, and returns how much memory they use. Adjacent
+    /// runs are joined, so that they are sent as one update.
     pub(super) fn take(
         &mut self,
         memory: Memory<'_>,

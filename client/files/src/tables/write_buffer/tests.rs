@@ -155,8 +155,8 @@ fn step() -> impl prop::strategy::Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Programs read what they wrote at any time, and the chains have it at the end. Batches reach the chains in any
-    /// order between `next` and `sent`.
+    /// Programs read what they wrote at any time, and the chains have it at the end. Batches reach
+    /// the chains in any order between `next` and `sent`.
     #[test]
     fn reads_and_chains_have_what_was_written(
         steps in prop::collection::vec(step(), 1..120),

@@ -1,5 +1,6 @@
-//! The small reads that a ring has started together (protocol BA3). They share their permits, their time limit, their trace and their readings of
-//! the clock. Each gets its result as soon as that is known.
+//! The small reads that a ring has started together (protocol BA3). They share their permits, their
+//! time limit, their trace and their readings of the clock. Each gets its result as soon as that is
+//! known.
 
 use std::{pin::pin, sync::Arc};
 

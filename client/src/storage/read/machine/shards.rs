@@ -1,4 +1,5 @@
-//! The steps of the machine for a data shard that cannot be read: it is decoded from other shards (protocol EC5, EC6).
+//! The steps of the machine for a data shard that cannot be read: it is decoded from other shards
+//! (protocol EC5, EC6).
 
 use common::env::Instant;
 use discovery::is_for_another_replica;
@@ -11,7 +12,8 @@ use types::{
 
 use super::{Found, Machine, Memory, Output, PartId, Stored, World};
 
-/// A range of a data shard has to be computed from other shards. The machine has to get this back with `decoded`.
+/// A range of a data shard has to be computed from other shards. The machine has to get this back
+/// with `decoded`.
 #[derive(Debug)]
 pub(in crate::storage::read) struct Decode {
     pub(in crate::storage::read) part: PartId,

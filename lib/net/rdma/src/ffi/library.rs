@@ -1,7 +1,8 @@
 //! Loads libibverbs at run time, so that the same program also runs on hosts without it.
 //!
-//! Functions are looked up by name and version. If a future rdma-core changes the structures of a function, it gives
-//! the new function another version and keeps the old one, which is the one that matches our declarations.
+//! Functions are looked up by name and version. If a future rdma-core changes the structures of a
+//! function, it gives the new function another version and keeps the old one, which is the one that
+//! matches our declarations.
 
 use std::{
     ffi::{CStr, c_void},
@@ -17,7 +18,8 @@ const LIBRARY: &CStr = c"libibverbs.so.1";
 /// Declares `Functions`, a table of the functions with these types, and `Functions::load`.
 macro_rules! declare_functions {
     ($($name:ident: $symbol:literal $version:literal ($($argument:ty),*) -> $result:ty;)*) => {
-        /// The functions of libibverbs that this crate calls. The man page of each function describes it.
+        /// The functions of libibverbs that this crate calls. The man page of each function
+        /// describes it.
         pub(crate) struct Functions {
             $(pub(crate) $name: unsafe extern "C" fn($($argument),*) -> $result,)*
         }
@@ -52,8 +54,9 @@ pub(super) struct Library(NonNull<c_void>);
 
 impl Library {
     pub(super) fn open(name: &CStr) -> Result<Self, Error> {
-        // SAFETY: the name ends with a zero byte. Loading runs the initialization of the library. The names that this
-        // crate uses belong to rdma-core, whose initialization has no requirements.
+        // SAFETY: the name ends with a zero byte. Loading runs the initialization of the library.
+        // The names that this crate uses belong to rdma-core, whose initialization has no
+        // requirements.
         let library = unsafe { libc::dlopen(name.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
         NonNull::new(library)
             .map(Self)
@@ -63,7 +66,8 @@ impl Library {
     }
 
     pub(super) fn find(&self, name: &CStr, version: &CStr) -> Result<NonNull<c_void>, Error> {
-        // SAFETY: the handle is valid because libraries are never unloaded, and both names end with a zero byte.
+        // SAFETY: the handle is valid because libraries are never unloaded, and both names end with
+        // a zero byte.
         let symbol = unsafe { libc::dlvsym(self.0.as_ptr(), name.as_ptr(), version.as_ptr()) };
         NonNull::new(symbol).ok_or_else(|| Error::LibraryTooOld {
             function: name.to_string_lossy().into_owned(),
@@ -78,12 +82,14 @@ fn last_error() -> String {
     if message.is_null() {
         return "unknown reason".to_owned();
     }
-    // SAFETY: the message is a string of C, which stays valid until the next call of the dynamic linker on this thread.
+    // SAFETY: the message is a string of C, which stays valid until the next call of the dynamic
+    // linker on this thread.
     let message = unsafe { CStr::from_ptr(message) };
     message.to_string_lossy().into_owned()
 }
 
-/// The functions of libibverbs. Loads the library when it is first needed. After a failure, the next call tries again.
+/// The functions of libibverbs. Loads the library when it is first needed. After a failure, the
+/// next call tries again.
 pub(crate) fn functions() -> Result<&'static Functions, Error> {
     static FUNCTIONS: OnceLock<Functions> = OnceLock::new();
     if let Some(functions) = FUNCTIONS.get() {
@@ -92,9 +98,10 @@ pub(crate) fn functions() -> Result<&'static Functions, Error> {
     let library = Library::open(LIBRARY)?;
     // SAFETY: this name belongs to libibverbs on every distribution.
     let functions = unsafe { Functions::load(&library) }?;
-    // When a process forks, older kernels (before 5.12) can give the pages of a registered region to the child, and the
-    // device then writes to memory that this process does not see any more. This call prevents that. It fails only if
-    // another library of this process has already registered memory.
+    // When a process forks, older kernels (before 5.12) can give the pages of a registered region
+    // to the child, and the device then writes to memory that this process does not see any more.
+    // This call prevents that. It fails only if another library of this process has already
+    // registered memory.
     //
     // SAFETY: the call has no requirements.
     let result = unsafe { (functions.fork_init)() };

@@ -193,7 +193,8 @@ fn constants() -> Vec<Fact> {
     facts
 }
 
-/// Compiles a program that contains only `text`. Returns the messages of the compiler if it refuses.
+/// Compiles a program that contains only `text`. Returns the messages of the compiler if it
+/// refuses.
 fn compile(text: &str) -> Result<(), String> {
     let mut compiler = Command::new("cc")
         .args(["-fsyntax-only", "-x", "c", "-"])
@@ -212,8 +213,8 @@ fn compile(text: &str) -> Result<(), String> {
     }
 }
 
-/// Needs a C compiler and the header (on Debian, the package libibverbs-dev). The variable `CPATH` can name another
-/// directory with headers.
+/// Needs a C compiler and the header (on Debian, the package libibverbs-dev). The variable `CPATH`
+/// can name another directory with headers.
 #[test]
 #[ignore = "the suite `rdma` runs it"]
 fn declarations_match_the_header_of_rdma_core() {
@@ -225,7 +226,8 @@ fn declarations_match_the_header_of_rdma_core() {
     compile(&program).unwrap_or_else(|messages| panic!("{messages}"));
 }
 
-/// Detects accidental changes on hosts without the header. The values are those of all platforms with 64 bits.
+/// Detects accidental changes on hosts without the header. The values are those of all platforms
+/// with 64 bits.
 #[test]
 fn structures_have_their_sizes() {
     let sizes: Vec<u64> = sizes().into_iter().map(|(_, size)| size).collect();

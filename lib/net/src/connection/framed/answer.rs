@@ -197,11 +197,13 @@ pub(super) struct FramedReply {
     pub(super) peer: Arc<Peer>,
     pub(super) config: Arc<NetConfig>,
     pub(super) request_id: u64,
-    /// The destinations that this server writes to directly. They belong to the client again with the reply.
+    /// The destinations that this server writes to directly. They belong to the client again with
+    /// the reply.
     pub(super) in_memory: Option<Arc<Destinations>>,
     /// The memory of a small request (`Peer::small`).
     pub(super) small: Option<OwnedSemaphorePermit>,
-    /// Given back when the reply is queued. A server that stops waits for all permits, and so loses no reply.
+    /// Given back when the reply is queued. A server that stops waits for all permits, and so loses
+    /// no reply.
     pub(super) _outstanding: OwnedSemaphorePermit,
 }
 
@@ -239,7 +241,8 @@ impl ReplyTo for FramedReply {
     }
 
     async fn end(self: Box<Self>) {
-        // A client whose memory this server accesses holds the buffers of the request until it gets a reply.
+        // A client whose memory this server accesses holds the buffers of the request until it gets
+        // a reply.
         if self.peer.memory.is_some() {
             let late = Status::new(StatusCode::DeadlineExceeded, "the reply is late");
             self.send(Err(late)).await;

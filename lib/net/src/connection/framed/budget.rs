@@ -1,8 +1,8 @@
-//! The memory that peers make a server hold, and how its connections share it: one budget for payload that arrives, one
-//! for replies that are sent.
+//! The memory that peers make a server hold, and how its connections share it: one budget for
+//! payload that arrives, one for replies that are sent.
 //!
-//! These rules hold for memory while the server waits for a peer, which has to send the rest of a frame or to read a
-//! reply:
+//! These rules hold for memory while the server waits for a peer, which has to send the rest of a
+//! frame or to read a reply:
 //!
 //! | rule | reason |
 //! | --- | --- |
@@ -10,12 +10,12 @@
 //! | frames above a 32nd of the budget leave a quarter of it free | a few of them do not stop the usual writes of 1 MiB |
 //! | while others wait, a connection that holds memory and moves nearly nothing is closed | no peer can hold memory by doing nothing |
 //!
-//! Payload that has arrived counts only towards the whole budget. Storage nodes that forward updates to each other rely
-//! on all of the memory being available.
+//! Payload that has arrived counts only towards the whole budget. Storage nodes that forward
+//! updates to each other rely on all of the memory being available.
 //!
-//! The third rule closes the connection of a peer on a slow link only when it moves less than `SLOWEST_BYTES` in the
-//! time of `patience` and the memory is used up. The peer connects again and repeats the requests that were not
-//! answered.
+//! The third rule closes the connection of a peer on a slow link only when it moves less than
+//! `SLOWEST_BYTES` in the time of `patience` and the memory is used up. The peer connects again and
+//! repeats the requests that were not answered.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,8 @@ use common::{
 use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How long a connection may hold memory for requests, while others wait for it, and move less than `SLOWEST_BYTES`.
+/// How long a connection may hold memory for requests, while others wait for it, and move less than
+/// `SLOWEST_BYTES`.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 /// Like `PATIENCE`, for the memory of replies. It is longer, because the kernel reports free space
 /// in a send buffer only when a third of the buffer is free, which is more than a megabyte. So a
@@ -118,12 +119,14 @@ pub(super) struct MemoryBudget {
 #[derive(Default)]
 struct Shares {
     by_connection: BTreeMap<u64, Arc<Share>>,
-    /// When connections were last checked, and how much those that waited for their peers had moved then.
+    /// When connections were last checked, and how much those that waited for their peers had moved
+    /// then.
     checked: Option<(Instant, BTreeMap<u64, u64>)>,
 }
 
 impl MemoryBudget {
-    /// A budget of `max` bytes. `patience` is the time in which a connection that holds memory must move some bytes.
+    /// A budget of `max` bytes. `patience` is the time in which a connection that holds memory must
+    /// move some bytes.
     pub(super) fn new(env: &Env, max: u32, patience: Duration) -> Self {
         let semaphore = |permits: u32| Arc::new(Semaphore::new(permits as usize));
         Self {
@@ -149,13 +152,14 @@ impl MemoryBudget {
         share
     }
 
-    /// Removes a connection that has ended. Memory that its requests still use is given back when they end.
+    /// Removes a connection that has ended. Memory that its requests still use is given back when
+    /// they end.
     pub(super) fn leave(&self, connection: u64) {
         self.shares.lock().by_connection.remove(&connection);
     }
 
-    /// Waits for memory until `deadline`; `None` when there is none. Calls `end` with each connection that has to be
-    /// closed because it holds memory and makes no progress.
+    /// Waits for memory until `deadline`; `None` when there is none. Calls `end` with each
+    /// connection that has to be closed because it holds memory and makes no progress.
     pub(super) async fn reserve(
         &self,
         share: &Share,
@@ -196,8 +200,8 @@ impl MemoryBudget {
         })
     }
 
-    /// The connections that hold memory and have moved nearly nothing during `patience`. Called only while a request
-    /// waits for memory.
+    /// The connections that hold memory and have moved nearly nothing during `patience`. Called
+    /// only while a request waits for memory.
     fn stalled(&self) -> Vec<u64> {
         let now = self.env.now();
         let mut shares = self.shares.lock();
@@ -296,8 +300,8 @@ mod tests {
             }
         }
         assert_eq!(held.len(), 100);
-        // The first makes no progress, the second does, the third waits for no peer, the fourth begins a frame now and
-        // then.
+        // The first makes no progress, the second does, the third waits for no peer, the fourth
+        // begins a frame now and then.
         shares[0].progress.begin();
         shares[1].progress.begin();
         let moving = async {

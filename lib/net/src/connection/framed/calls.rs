@@ -1,13 +1,15 @@
 //! The calls of a client that wait for replies, and their buffers.
 //!
-//! The table of calls owns the destinations. While the reader fills a destination with a push, the reader owns it. A
-//! call that ends early (deadline, dropped future) removes its entry from the table. A buffer that the reader holds
-//! then is freed when the push has been read. A later push finds no entry and is skipped. So bytes of one call never
-//! reach a buffer of another call, and nothing writes to a buffer that the caller has got back.
+//! The table of calls owns the destinations. While the reader fills a destination with a push, the
+//! reader owns it. A call that ends early (deadline, dropped future) removes its entry from the
+//! table. A buffer that the reader holds then is freed when the push has been read. A later push
+//! finds no entry and is skipped. So bytes of one call never reach a buffer of another call, and
+//! nothing writes to a buffer that the caller has got back.
 //!
-//! With shared memory or RDMA the server accesses the buffers directly until it replies. Therefore such a call keeps
-//! its entry and its buffers until then, even if its caller has stopped waiting. If the connection ends first, the
-//! server may still access them, and `OwnMemory::give_up` ensures that nothing else uses their memory meanwhile.
+//! With shared memory or RDMA the server accesses the buffers directly until it replies. Therefore
+//! such a call keeps its entry and its buffers until then, even if its caller has stopped waiting.
+//! If the connection ends first, the server may still access them, and `OwnMemory::give_up` ensures
+//! that nothing else uses their memory meanwhile.
 
 use std::{
     collections::BTreeMap,
@@ -40,14 +42,15 @@ use crate::{
     transport::OwnMemory,
 };
 
-/// When calls without a caller hold more memory than this, new calls get another connection. This one is closed when no
-/// call on it has a caller any more, which frees the memory.
+/// When calls without a caller hold more memory than this, new calls get another connection. This
+/// one is closed when no call on it has a caller any more, which frees the memory.
 const ABANDONED_BYTES_MAX: usize = 64 << 20;
 
 /// A call that waits for its reply.
 pub(super) struct Call {
     destinations: Vec<Slot>,
-    /// The destinations, if they are in the memory of a program. Their loans decide until when they are written.
+    /// The destinations, if they are in the memory of a program. Their loans decide until when they
+    /// are written.
     program: Vec<ProgramBuf>,
     /// Whether the server writes to the destinations directly.
     is_filled_directly: bool,
@@ -190,8 +193,8 @@ pub(super) struct CallTable {
     pub(super) memory: Option<Box<dyn OwnMemory>>,
     /// `None` once the connection is closed.
     pub(super) table: Mutex<Option<Table>>,
-    /// Set when the server has sent a Goodbye or does not answer. Calls under way continue; new ones get another
-    /// connection.
+    /// Set when the server has sent a Goodbye or does not answer. Calls under way continue; new
+    /// ones get another connection.
     pub(super) retired: AtomicBool,
 }
 
@@ -205,8 +208,8 @@ impl CallTable {
         }
     }
 
-    /// Ends the wait for a reply. Returns the destinations, without those that are still in use. `None` when the reply
-    /// has come. `is_sent`: the server may get the request.
+    /// Ends the wait for a reply. Returns the destinations, without those that are still in use.
+    /// `None` when the reply has come. `is_sent`: the server may get the request.
     pub(super) fn abandon(&self, id: u64, is_sent: bool) -> Option<Vec<Option<RegisteredBuf>>> {
         let is_useless = {
             let mut table = self.table.lock();
@@ -252,7 +255,8 @@ impl CallTable {
         unreachable(format!("{}: {reason}", self.link.peer))
     }
 
-    /// Takes a destination out of the table to read a push into it; `None` when the caller no longer waits.
+    /// Takes a destination out of the table to read a push into it; `None` when the caller no
+    /// longer waits.
     pub(super) fn lend(&self, header: &Header) -> Result<Option<Destination>, FrameError> {
         let mut table = self.table.lock();
         let Some(table) = table.as_mut() else {

@@ -45,8 +45,9 @@ use crate::{
     transport::{OwnMemory, tls::NotListed},
 };
 
-/// Resolves `host:port` or `host:port#KEY`, connects to it, and exchanges Hellos. A server on this host gets access to `memory`, in which
-/// the buffers of calls may lie. Servers on other hosts may use RDMA.
+/// Resolves `host:port` or `host:port#KEY`, connects to it, and exchanges Hellos. A server on this
+/// host gets access to `memory`, in which the buffers of calls may lie. Servers on other hosts may
+/// use RDMA.
 ///
 /// # Errors
 /// Unreachable, or Unsupported when there is no common protocol version.
@@ -258,8 +259,9 @@ impl Drop for FramedConnection {
     }
 }
 
-/// Ends the wait for a reply when the future of a call ends, for any reason. A caller often stops waiting because it
-/// has learned in another way that the peer is gone. So this is treated like a missed deadline.
+/// Ends the wait for a reply when the future of a call ends, for any reason. A caller often stops
+/// waiting because it has learned in another way that the peer is gone. So this is treated like a
+/// missed deadline.
 struct CallGuard<'a> {
     connection: &'a FramedConnection,
     id: u64,
@@ -268,7 +270,8 @@ struct CallGuard<'a> {
 }
 
 impl CallGuard<'_> {
-    /// Returns the destinations, without those that are still in use. `None` when the reply has come.
+    /// Returns the destinations, without those that are still in use. `None` when the reply has
+    /// come.
     fn end(&self) -> Option<Vec<Option<RegisteredBuf>>> {
         let is_sent = self.is_sent.load(Ordering::Relaxed);
         let destinations = self.connection.shared.abandon(self.id, is_sent)?;
@@ -403,9 +406,9 @@ impl FramedConnection {
         Status::new(StatusCode::DeadlineExceeded, message)
     }
 
-    /// Called after a call without an answer. When the peer has been silent for too long, its machine may be gone,
-    /// which the kernel detects only after a while. The next call then gets a new connection, which either works or
-    /// fails at once.
+    /// Called after a call without an answer. When the peer has been silent for too long, its
+    /// machine may be gone, which the kernel detects only after a while. The next call then gets a
+    /// new connection, which either works or fails at once.
     fn retire_if_silent(&self) {
         if self.is_silent() {
             self.was_silent.store(true, Ordering::Release);
@@ -421,8 +424,8 @@ impl FramedConnection {
             && !memory.is_some_and(|memory| memory.is_full())
     }
 
-    /// Adds a call to the table. Returns how many are under way with it. Gives the destinations back when the
-    /// connection is closed.
+    /// Adds a call to the table. Returns how many are under way with it. Gives the destinations
+    /// back when the connection is closed.
     fn register(&self, id: u64, call: Call, now: Instant) -> Result<usize, Vec<RegisteredBuf>> {
         let mut table = self.shared.table.lock();
         let Some(table) = table.as_mut() else {
@@ -434,7 +437,8 @@ impl FramedConnection {
     }
 }
 
-/// What a call keeps of the memory of a program: its destinations, or a source that the server reads directly. `None` if a loan has ended.
+/// What a call keeps of the memory of a program: its destinations, or a source that the server
+/// reads directly. `None` if a loan has ended.
 fn hand_over(program: Vec<OfProgram>) -> Option<(Vec<ProgramBuf>, Option<ProgramBuf>)> {
     let (mut destinations, mut source) = (Vec::new(), None);
     for OfProgram {
@@ -445,7 +449,8 @@ fn hand_over(program: Vec<OfProgram>) -> Option<(Vec<ProgramBuf>, Option<Program
     {
         match (is_source, route) {
             (true, Route::Frames) => {}
-            // A late server need not be shut out: it changes nothing here, and other bytes do not match the checksum.
+            // A late server need not be shut out: it changes nothing here, and other bytes do not
+            // match the checksum.
             (true, Route::Direct(..)) => source = Some(buf),
             (false, Route::Frames) => destinations.push(buf),
             (false, Route::Direct(_, shut_out)) => {
@@ -469,7 +474,8 @@ struct Prepared {
     is_filled_directly: bool,
 }
 
-/// Makes the frame of a request and checks it against the limits. Buffers in `memory` do not travel in frames.
+/// Makes the frame of a request and checks it against the limits. Buffers in `memory` do not travel
+/// in frames.
 fn prepare(
     config: &NetConfig,
     id: u64,
@@ -546,8 +552,9 @@ fn prepare(
     })
 }
 
-/// Appends buffers to the bulk table. Takes their positions in the memory that the server can access, and their lengths. If one of them lies
-/// elsewhere, the key of each is its position in the call. Returns whether the server accesses them.
+/// Appends buffers to the bulk table. Takes their positions in the memory that the server can
+/// access, and their lengths. If one of them lies elsewhere, the key of each is its position in the
+/// call. Returns whether the server accesses them.
 fn append_table(
     body: &mut Vec<u8>,
     buffers: impl Iterator<Item = (Option<Position>, usize)> + Clone,
@@ -568,7 +575,8 @@ fn append_table(
     frame::append_table(body, in_call).map(|()| false)
 }
 
-/// The time that is left, rounded up, so that a deadline in less than a millisecond is not missed at once.
+/// The time that is left, rounded up, so that a deadline in less than a millisecond is not missed
+/// at once.
 fn remaining_ms(deadline: Instant, now: Instant) -> u32 {
     let left = deadline.saturating_duration_since(now);
     u32::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)

@@ -1,9 +1,10 @@
-//! The connections of a server, the memory they share, and which of them is closed when there are too many.
+//! The connections of a server, the memory they share, and which of them is closed when there are
+//! too many.
 //!
-//! A new connection is accepted as long as another one can be closed for it. Idle connections are closed first: among
-//! them one of the owner that has the most, and of these the one that was used longest ago. When none is idle, an
-//! owner that has more than half of all connections loses one. So one peer cannot lock out others, however many
-//! connections it opens.
+//! A new connection is accepted as long as another one can be closed for it. Idle connections are
+//! closed first: among them one of the owner that has the most, and of these the one that was used
+//! longest ago. When none is idle, an owner that has more than half of all connections loses one.
+//! So one peer cannot lock out others, however many connections it opens.
 
 use std::{
     collections::BTreeMap,
@@ -70,7 +71,8 @@ pub(super) struct Peer {
     /// Its shares of the memory for payload that arrives and for replies.
     pub(super) payload: Arc<Share>,
     pub(super) replies: Arc<Share>,
-    /// The memory for the small requests of all connections with its key, if the key is on the list.
+    /// The memory for the small requests of all connections with its key, if the key is on the
+    /// list.
     pub(super) small: Option<Arc<Semaphore>>,
 }
 
@@ -80,8 +82,8 @@ impl Peer {
         self.outstanding_max as usize - self.outstanding.available_permits()
     }
 
-    /// Whether the list still has the client as it was when the connection began. A process that has joined with an
-    /// invitation keeps the connection, because the answer is sent over it.
+    /// Whether the list still has the client as it was when the connection began. A process that
+    /// has joined with an invitation keeps the connection, because the answer is sent over it.
     pub(super) fn is_listed(&self, list: &List) -> bool {
         self.identified
             .as_ref()
@@ -119,8 +121,8 @@ pub(super) enum Capacity {
     None,
 }
 
-/// At most half of the descriptors that this process may have: the others are for its files. A connection with RDMA has
-/// two.
+/// At most half of the descriptors that this process may have: the others are for its files. A
+/// connection with RDMA has two.
 fn connections_max(Context { config, rdma, .. }: &Context) -> u32 {
     use rustix::process::{Resource, getrlimit};
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -202,7 +204,8 @@ impl Connections {
         }
     }
 
-    /// Closes the connections of clients that are not on the list any more, or have another role or grant there.
+    /// Closes the connections of clients that are not on the list any more, or have another role or
+    /// grant there.
     pub(super) fn close_removed(&self, list: &List) {
         let removed: Vec<u64> = {
             let entries = self.entries.lock();
@@ -248,12 +251,14 @@ impl Connections {
         chosen
     }
 
-    /// Decides whether one more connection can be accepted. A connection that has to be closed for it no longer counts.
+    /// Decides whether one more connection can be accepted. A connection that has to be closed for
+    /// it no longer counts.
     pub(super) fn capacity(&self, entries: &mut BTreeMap<u64, Entry>) -> Capacity {
         if entries.len() < self.max {
             return Capacity::Free;
         }
-        // Connections that are being closed are still served for a moment, so their number is bounded as well.
+        // Connections that are being closed are still served for a moment, so their number is
+        // bounded as well.
         let closing = entries.values().filter(|entry| entry.is_closing).count();
         if closing > self.max / 4 {
             return Capacity::None;

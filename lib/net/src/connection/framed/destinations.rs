@@ -1,8 +1,8 @@
 //! The destinations of a request in the memory of its client.
 //!
-//! Invariant: after `close` has succeeded, this server no longer writes to the destination, and neither does one of its
-//! disks. The client may then use the buffer for something else, so the server tells it only afterwards, with a Reply
-//! or Results frame.
+//! Invariant: after `close` has succeeded, this server no longer writes to the destination, and
+//! neither does one of its disks. The client may then use the buffer for something else, so the
+//! server tells it only afterwards, with a Reply or Results frame.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -18,7 +18,8 @@ use crate::{
     transport::{ClientMemory, MemoryError},
 };
 
-/// How long a reply waits for a disk that writes to a destination although no caller waits for it any more.
+/// How long a reply waits for a disk that writes to a destination although no caller waits for it
+/// any more.
 const LAST_WRITES: Duration = Duration::from_secs(1);
 
 /// Tracks the writes to the client's buffers of one request, so that none happens after their
@@ -76,7 +77,8 @@ impl Destinations {
         (!state.is_closed).then(|| state.writes += 1)
     }
 
-    /// Allows a write to a destination. `None` if it belongs to the client again. The caller has checked the index.
+    /// Allows a write to a destination. `None` if it belongs to the client again. The caller has
+    /// checked the index.
     pub(crate) fn begin_write(&self, index: usize) -> Option<Write<'_>> {
         self.count_write(index).map(|()| Write(self, index))
     }
@@ -89,10 +91,12 @@ impl Destinations {
         Some(part.lent_by(self.clone(), index))
     }
 
-    /// Gives destinations back to the client: allows no more writes to them, and waits for those under way.
+    /// Gives destinations back to the client: allows no more writes to them, and waits for those
+    /// under way.
     ///
     /// # Errors
-    /// `InUse` when a disk still writes to one of them. The connection must end then: the client gives up this memory.
+    /// `InUse` when a disk still writes to one of them. The connection must end then: the client
+    /// gives up this memory.
     pub(crate) async fn close(
         &self,
         env: &Env,

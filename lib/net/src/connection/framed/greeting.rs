@@ -1,9 +1,10 @@
 //! How a connection begins. Nothing else of a peer is read before this has ended.
 //!
-//! If both processes have keys, the connection begins with TLS. Then the client sends a Hello on TCP, and the server answers with one. A client can offer another transport in its Hello.
-//! `local_socket` and `queue_pairs` describe what both sides do then. A server that does not accept the offer answers
-//! with a Hello that accepts nothing, and the connection stays on TCP. If anything fails after the offer, the
-//! client connects once more and offers nothing.
+//! If both processes have keys, the connection begins with TLS. Then the client sends a Hello on
+//! TCP, and the server answers with one. A client can offer another transport in its Hello.
+//! `local_socket` and `queue_pairs` describe what both sides do then. A server that does not accept
+//! the offer answers with a Hello that accepts nothing, and the connection stays on TCP. If
+//! anything fails after the offer, the client connects once more and offers nothing.
 
 mod begin;
 mod local_socket;
@@ -53,7 +54,8 @@ pub(super) struct Greeted<M> {
     pub(super) identified: Option<Identified>,
     /// At a server: the key that the client has shown, also if it is not on the list.
     pub(super) key: Option<PublicKey>,
-    /// At a protected server: what the cluster encrypted when the connection began, if that has made a difference.
+    /// At a protected server: what the cluster encrypted when the connection began, if that has
+    /// made a difference.
     pub(super) encryption: Option<Encryption>,
 }
 
@@ -114,8 +116,8 @@ pub(super) fn client_hello(context: &Context, lane: Lane) -> Hello {
 /// Greets the server that has this key, and makes it an offer.
 ///
 /// # Errors
-/// `NotShared` or `NoRdma` when the server accepted the offer and then something failed. The caller connects again
-/// without an offer.
+/// `NotShared` or `NoRdma` when the server accepted the offer and then something failed. The caller
+/// connects again without an offer.
 pub(super) async fn greet_server(
     context: &Context,
     stream: TcpStream,

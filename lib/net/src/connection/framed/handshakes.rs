@@ -1,7 +1,9 @@
-//! The connections of a protected server that have not shown a known key yet (protocol AU17, ADR 0047).
+//! The connections of a protected server that have not shown a known key yet (protocol AU17, ADR
+//! 0047).
 //!
-//! A server cannot tell a stranger from a client before it has computed its half of a handshake. So a connection first
-//! *waits*, without a buffer and without TLS, until its whole ClientHello has arrived. Then it needs one of the permits.
+//! A server cannot tell a stranger from a client before it has computed its half of a handshake. So
+//! a connection first *waits*, without a buffer and without TLS, until its whole ClientHello has
+//! arrived. Then it needs one of the permits.
 //!
 //! | rule | reason |
 //! | --- | --- |
@@ -42,7 +44,8 @@ const PERMITS_PER_ADDRESS: usize = 48;
 /// How long a failed handshake keeps its permit, and how long a running one may keep it from other
 /// addresses. It is much longer than a round trip.
 const PERIOD: Duration = Duration::from_millis(250);
-/// How long a handshake may take while others of its own address wait. Many clients on one busy machine are slow.
+/// How long a handshake may take while others of its own address wait. Many clients on one busy
+/// machine are slow.
 const OWN_PERIOD: Duration = Duration::from_secs(1);
 /// The most connections that wait.
 const WAITING_MAX: u64 = 1024;
@@ -316,7 +319,8 @@ impl Table {
         }
     }
 
-    /// Whether a connection waits that has a better right to a permit than a slow handshake of this address.
+    /// Whether a connection waits that has a better right to a permit than a slow handshake of this
+    /// address.
     fn is_needed(&self, address: IpAddr, is_late: bool) -> bool {
         let own = self.sources.get(&address);
         let own = own.map_or(0, |source| source.permits.len());

@@ -1,13 +1,15 @@
 //! One connection, the same on both sides: a bounded queue of frames, who writes them, and closing.
 //!
-//! Invariant: frames are written whole and in the order in which they were queued. So a reply follows the pushes before
-//! it. The queue is bounded in frames and in payload bytes. A sender waits while it is full.
+//! Invariant: frames are written whole and in the order in which they were queued. So a reply
+//! follows the pushes before it. The queue is bounded in frames and in payload bytes. A sender
+//! waits while it is full.
 //!
-//! One task or thread at a time has the `Writer`, and it writes until the queue is empty. It puts all queued frames into
-//! one vectored write. So payload goes from its buffer to the socket without a copy, and many small frames cost one
-//! system call. Usually the writer task does this. But when few requests are under way, no other frame will follow soon,
-//! and the sender writes its frame itself: then no task has to be woken, which can also mean a thread. What the kernel does
-//! not take at once is left to the writer task.
+//! One task or thread at a time has the `Writer`, and it writes until the queue is empty. It puts
+//! all queued frames into one vectored write. So payload goes from its buffer to the socket without
+//! a copy, and many small frames cost one system call. Usually the writer task does this. But when
+//! few requests are under way, no other frame will follow soon, and the sender writes its frame
+//! itself: then no task has to be woken, which can also mean a thread. What the kernel does not
+//! take at once is left to the writer task.
 //!
 //! Closing a link aborts its tasks. The socket closes with them.
 
@@ -27,8 +29,8 @@ use super::{
 };
 use crate::transport::{PushPermit, WriteHalf};
 
-/// While more requests than this are under way on a connection, their frames are left to the writer task, which sends
-/// several of them in one system call.
+/// While more requests than this are under way on a connection, their frames are left to the writer
+/// task, which sends several of them in one system call.
 pub(super) const FEW_REQUESTS: usize = 4;
 
 /// A longer frame is left to the writer task, because copying it into the socket takes a while.
@@ -164,8 +166,8 @@ impl Link {
         }
     }
 
-    /// Gives the writer the frames that are queued. Returns `None` when there is nothing to write, and then the next
-    /// sender gets the writer.
+    /// Gives the writer the frames that are queued. Returns `None` when there is nothing to write,
+    /// and then the next sender gets the writer.
     fn next_batch(&self, mut writer: Writer) -> Option<Writer> {
         let count = {
             let mut state = self.state.lock();
@@ -193,8 +195,8 @@ impl Link {
             };
             while let Some(next) = self.next_batch(writer) {
                 writer = next;
-                // Under load, tasks that are ready to run may queue more frames first, because one write for many small
-                // frames is cheap. A single frame is written at once.
+                // Under load, tasks that are ready to run may queue more frames first, because one
+                // write for many small frames is cheap. A single frame is written at once.
                 if writer.expects_more() {
                     yield_to_ready_tasks().await;
                     let Some(fuller) = self.next_batch(writer) else {

@@ -1,7 +1,9 @@
-//! What a client offers to a server when it connects, so that the server can access its buffers directly.
+//! What a client offers to a server when it connects, so that the server can access its buffers
+//! directly.
 //!
-//! Within a host this is shared memory, and between hosts RDMA. The connection uses TCP if the server does not accept
-//! the offer, or if it does not work. Then the client tries again later, with another connection.
+//! Within a host this is shared memory, and between hosts RDMA. The connection uses TCP if the
+//! server does not accept the offer, or if it does not work. Then the client tries again later,
+//! with another connection.
 
 use std::{io, sync::Arc};
 
@@ -45,7 +47,8 @@ fn is_local(path: Path) -> bool {
 }
 
 impl Offer {
-    /// The offer for a server. If RDMA did not work with it the last time, also returns when to try again.
+    /// The offer for a server. If RDMA did not work with it the last time, also returns when to try
+    /// again.
     pub(super) async fn choose(
         context: &Context,
         host: &str,

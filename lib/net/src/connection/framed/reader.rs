@@ -1,8 +1,10 @@
-//! Reads frames from a socket. There is no time limit until a frame begins. After that the peer must keep sending.
+//! Reads frames from a socket. There is no time limit until a frame begins. After that the peer
+//! must keep sending.
 //!
-//! The lane decides how much is read ahead. On the bulk lane nothing is: a header is read alone, and payload goes from
-//! the socket straight into its buffer. On the calls lane up to `AHEAD` bytes are read at once, so that many small
-//! frames cost one system call. The part of a payload that was read ahead is copied, the rest is not.
+//! The lane decides how much is read ahead. On the bulk lane nothing is: a header is read alone,
+//! and payload goes from the socket straight into its buffer. On the calls lane up to `AHEAD` bytes
+//! are read at once, so that many small frames cost one system call. The part of a payload that was
+//! read ahead is copied, the rest is not.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -16,8 +18,8 @@ use crate::{
     transport::ReadHalf,
 };
 
-/// The most bytes read at once on the calls lane. It is about the most that a writer sends at once when payloads have
-/// 4 KiB.
+/// The most bytes read at once on the calls lane. It is about the most that a writer sends at once
+/// when payloads have 4 KiB.
 const AHEAD: usize = 64 << 10;
 
 /// Payload that is skipped is read in pieces of this size.
@@ -120,7 +122,8 @@ impl FrameReader {
         self.socket.can_land()
     }
 
-    /// Fills a part of the memory of a program from the stream. If the memory refuses that, the rest of the bytes is dropped.
+    /// Fills a part of the memory of a program from the stream. If the memory refuses that, the
+    /// rest of the bytes is dropped.
     pub(super) async fn land(
         &mut self,
         into: &ProgramBuf,

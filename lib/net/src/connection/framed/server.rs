@@ -1,13 +1,15 @@
 //! The serving side of connections: listening and the admission of requests.
 //!
-//! Admission control bounds what a peer can make a server hold: requests on its connection, payload and replies of all
-//! connections (`budget`), and the connections themselves (`connections`). The server reads no further requests from a
-//! connection at its limit. A request waits for payload memory at most `admission_ms_max`. Then the server skips its
-//! payload and answers Overloaded. Otherwise servers that forward to each other could wait for each other's memory
-//! until their deadlines. Small requests do not wait. Each key has memory of its own for them, and gets Overloaded beyond it.
+//! Admission control bounds what a peer can make a server hold: requests on its connection, payload
+//! and replies of all connections (`budget`), and the connections themselves (`connections`). The
+//! server reads no further requests from a connection at its limit. A request waits for payload
+//! memory at most `admission_ms_max`. Then the server skips its payload and answers Overloaded.
+//! Otherwise servers that forward to each other could wait for each other's memory until their
+//! deadlines. Small requests do not wait. Each key has memory of its own for them, and gets
+//! Overloaded beyond it.
 //!
-//! Shutdown: 1. the port is closed; 2. every peer gets a Goodbye and nothing more is read from it; 3. requests under
-//! way are answered, for at most `drain_ms_max`; 4. connections close.
+//! Shutdown: 1. the port is closed; 2. every peer gets a Goodbye and nothing more is read from
+//! it; 3. requests under way are answered, for at most `drain_ms_max`; 4. connections close.
 
 use std::{
     io,
@@ -73,8 +75,8 @@ const PAYLOAD_BYTES_PER_MS: u64 = 1 << 10;
 /// The longest deadline of a request, whatever its caller says.
 const REQUEST_MS_MAX: u32 = 10 * 60 * 1000;
 
-/// How long an idle connection that is being closed still takes requests, which its peer sent before it got the
-/// Goodbye.
+/// How long an idle connection that is being closed still takes requests, which its peer sent
+/// before it got the Goodbye.
 const GOODBYE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How long the connection of an invitation lasts. It is not closed when the key leaves the list.
@@ -83,7 +85,8 @@ const INVITATION_PERIOD: Duration = Duration::from_secs(10);
 /// The pause after a failed accept, which usually fails because the process has no descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The most connections that the kernel keeps until they are accepted. A client that finds no space there loses a second.
+/// The most connections that the kernel keeps until they are accepted. A client that finds no space
+/// there loses a second.
 const BACKLOG: i32 = 4096;
 
 /// Listens at `host:port`.
@@ -244,8 +247,9 @@ impl FrameServer {
         }
     }
 
-    /// Closes a connection to make room for another one. A peer that has sent requests gets a Goodbye first, and the
-    /// requests that it sends until it has read that are answered, so that none is lost.
+    /// Closes a connection to make room for another one. A peer that has sent requests gets a
+    /// Goodbye first, and the requests that it sends until it has read that are answered, so that
+    /// none is lost.
     fn close_for_another(self: &Arc<Self>, id: u64) {
         let Some(peer) = self
             .peer(id)
@@ -363,7 +367,8 @@ impl FrameServer {
         }
     }
 
-    /// Adds a peer to the entry of its connection. Returns whether its requests may be read; otherwise it is closed.
+    /// Adds a peer to the entry of its connection. Returns whether its requests may be read;
+    /// otherwise it is closed.
     fn enter(self: &Arc<Self>, peer: &Arc<Peer>) -> bool {
         let is_wanted = match self.connections.entries.lock().get_mut(&peer.id) {
             Some(entry) => {
@@ -597,8 +602,9 @@ impl FrameServer {
         }))
     }
 
-    /// Reserves memory for the content of a request; `None` when there was none for too long. Small requests must not
-    /// wait behind payload. They count against the memory of their key until they are answered.
+    /// Reserves memory for the content of a request; `None` when there was none for too long. Small
+    /// requests must not wait behind payload. They count against the memory of their key until they
+    /// are answered.
     async fn admit(&self, reply_to: &mut FramedReply, header: &Header) -> Option<Option<Reserved>> {
         let peer = &reply_to.peer;
         let buffers = u64::from(header.source_count) * BUF_ALIGN as u64;

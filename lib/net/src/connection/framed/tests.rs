@@ -1,4 +1,5 @@
-//! Tests of what only tcp has: bytes that are no frames, peers that stall, versions, limits of a server.
+//! Tests of what only tcp has: bytes that are no frames, peers that stall, versions, limits of a
+//! server.
 
 mod hostile;
 mod limits;

@@ -24,7 +24,8 @@ const SLICES_MAX: usize = 132;
 /// The most frames that are taken from the queue at once.
 const FRAME_BATCH: usize = 32;
 
-/// What is sent instead of bytes of a program that may not be read any more. The frame has begun, and other calls need the connection.
+/// What is sent instead of bytes of a program that may not be read any more. The frame has begun,
+/// and other calls need the connection.
 static ZEROS: [u8; 16 << 10] = [0; _];
 
 /// A frame to be written.
@@ -72,7 +73,8 @@ impl OutFrame {
         self
     }
 
-    /// The sender does not expect that other frames follow soon, so nothing is gained by waiting for them.
+    /// The sender does not expect that other frames follow soon, so nothing is gained by waiting
+    /// for them.
     pub(super) fn at_once(mut self, is_sent_at_once: bool) -> Self {
         self.is_sent_at_once = is_sent_at_once;
         self
@@ -100,7 +102,8 @@ impl OutFrame {
     }
 }
 
-/// The sending half of a socket, with the frames that are being written. Only its owner writes to the socket.
+/// The sending half of a socket, with the frames that are being written. Only its owner writes to
+/// the socket.
 pub(super) struct Writer {
     socket: Box<dyn WriteHalf>,
     batch: Vec<OutFrame>,
@@ -135,14 +138,16 @@ impl Writer {
         count
     }
 
-    /// Whether ready tasks should run before the batch is written, because they will probably queue more frames.
+    /// Whether ready tasks should run before the batch is written, because they will probably queue
+    /// more frames.
     pub(super) fn expects_more(&self) -> bool {
         let is_last_urgent = self.batch.last().is_some_and(|last| last.is_sent_at_once);
         self.last > 1 && self.batch.len() < FRAME_BATCH && !is_last_urgent
     }
 
-    /// Writes what the kernel takes without waiting. Returns whether that was the rest of the batch. If it was not, the
-    /// owner has to call `write`, which also returns the error of a write that failed here.
+    /// Writes what the kernel takes without waiting. Returns whether that was the rest of the
+    /// batch. If it was not, the owner has to call `write`, which also returns the error of a write
+    /// that failed here.
     pub(super) fn write_now(&mut self, progress: &Progress) -> bool {
         progress.begin();
         loop {
@@ -232,8 +237,8 @@ struct Cursor {
     offset: usize,
 }
 
-/// Fills `slices` with the bytes from `cursor` on. Returns the number of slices, and the memory of a program that follows them, with the offset of its next
-/// byte.
+/// Fills `slices` with the bytes from `cursor` on. Returns the number of slices, and the memory of
+/// a program that follows them, with the offset of its next byte.
 fn gather<'a>(
     frames: &'a [OutFrame],
     mut cursor: Cursor,

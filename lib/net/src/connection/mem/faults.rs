@@ -1,8 +1,9 @@
-//! The faults of a network in memory: requests and replies are delayed, lost or delivered twice, connections end, and
-//! links fail in one direction. Everything is drawn from the caller's `Env`, so a seed repeats it.
+//! The faults of a network in memory: requests and replies are delayed, lost or delivered twice,
+//! connections end, and links fail in one direction. Everything is drawn from the caller's `Env`,
+//! so a seed repeats it.
 //!
-//! A lost message gives no error, as with a pulled cable: the caller waits until its deadline. A refused one fails at
-//! once, as with a route that the system knows to be unreachable.
+//! A lost message gives no error, as with a pulled cable: the caller waits until its deadline. A
+//! refused one fails at once, as with a route that the system knows to be unreachable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,8 +106,8 @@ impl Faults {
         (fate, delay)
     }
 
-    /// How long after the first one a request arrives again. Half of them arrive at the same time, so that both run at
-    /// once.
+    /// How long after the first one a request arrives again. Half of them arrive at the same time,
+    /// so that both run at once.
     pub(super) fn draw_again(&self, env: &Env) -> Duration {
         let micros = u64::try_from(self.links.again_max.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(env.random_below(2) * env.random_below(micros))

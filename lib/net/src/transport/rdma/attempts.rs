@@ -1,7 +1,7 @@
 //! When a client tries RDMA again with a server after it has failed. Until then it uses TCP.
 //!
-//! Each attempt uses the next address of this host. So a wrong address does not prevent the use of the others, and a
-//! call waits for one failed attempt at most.
+//! Each attempt uses the next address of this host. So a wrong address does not prevent the use of
+//! the others, and a call waits for one failed attempt at most.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,7 +11,8 @@ use common::env::Instant;
 const NEXT_ADDRESS: Duration = Duration::from_secs(5);
 /// The pause after all addresses have failed.
 pub(super) const ALL_FAILED: Duration = Duration::from_secs(5 * 60);
-/// The most servers with failures. If there are more, all are forgotten, which only costs some attempts.
+/// The most servers with failures. If there are more, all are forgotten, which only costs some
+/// attempts.
 const SERVERS_MAX: usize = 4096;
 
 /// The servers with which the last attempt has failed.
@@ -20,7 +21,8 @@ pub(super) struct Attempts(BTreeMap<String, Failures>);
 
 #[derive(Debug)]
 struct Failures {
-    /// Also says which address is the next one. It stays after a success, because that address works.
+    /// Also says which address is the next one. It stays after a success, because that address
+    /// works.
     count: usize,
     /// `None` after a success.
     again_at: Option<Instant>,

@@ -1,8 +1,8 @@
 //! The RDMA cards of this host, and which of their addresses a connection uses.
 //!
-//! The TCP connection decides first: its local address usually belongs to the right card. Among other addresses, the
-//! one that is most similar to that of the peer is probably in the same network. Then cards are preferred that are
-//! connected to the NUMA node of this thread.
+//! The TCP connection decides first: its local address usually belongs to the right card. Among
+//! other addresses, the one that is most similar to that of the peer is probably in the same
+//! network. Then cards are preferred that are connected to the NUMA node of this thread.
 
 use std::{
     cmp::Reverse,
@@ -30,8 +30,8 @@ use super::{
 };
 use crate::frame::RdmaAddress;
 
-/// Limits RDMA to some devices, for example `mlx5_0,mlx5_1:1:3`: device, port and index of the GID. `off` disables it,
-/// and `within-host` uses it also between processes of this host, for tests.
+/// Limits RDMA to some devices, for example `mlx5_0,mlx5_1:1:3`: device, port and index of the GID.
+/// `off` disables it, and `within-host` uses it also between processes of this host, for tests.
 const SELECTION: &str = "PENSTOCK_RDMA";
 const WITHIN_HOST: &str = "within-host";
 const OFF: &str = "off";
@@ -370,8 +370,8 @@ impl Selected {
         Ok(None)
     }
 
-    /// Whether connections may use an address. Without a selection, these are the addresses that routers forward. On
-    /// InfiniBand, the first GID of a port is enough.
+    /// Whether connections may use an address. Without a selection, these are the addresses that
+    /// routers forward. On InfiniBand, the first GID of a port is enough.
     fn includes(self, port: &Port, gid: &Gid) -> bool {
         if self.port.is_some_and(|selected| selected != port.number) {
             return false;
@@ -440,7 +440,8 @@ pub(super) struct Card {
     ports: Mutex<Option<(Instant, Vec<Port>)>>,
     /// The memory for messages. No peer can access it.
     messages: BufPool,
-    /// It could not register memory. New connections do not use it, because their calls would fail or be slow.
+    /// It could not register memory. New connections do not use it, because their calls would fail
+    /// or be slow.
     is_full: AtomicBool,
 }
 
@@ -483,7 +484,8 @@ impl Card {
         self.register(region, Access::LOCAL_WRITE | remote)
     }
 
-    /// The registration of the memory of a program, which servers may read and write. It is tried once for each memory.
+    /// The registration of the memory of a program, which servers may read and write. It is tried
+    /// once for each memory.
     pub(super) async fn program_region(
         self: &Arc<Self>,
         env: &Env,
@@ -498,7 +500,8 @@ impl Card {
             let (region, _) = into.region()?;
             let Ok(registered) = region.registration(card.id, |owner| {
                 let access = Access::LOCAL_WRITE | Access::REMOTE_READ | Access::REMOTE_WRITE;
-                // SAFETY: `owner` keeps the memory mapped, and its bytes may change at any time anyway.
+                // SAFETY: `owner` keeps the memory mapped, and its bytes may change at any time
+                // anyway.
                 let made = unsafe { MemoryRegion::register(&card.domain, region.start, region.length, access, owner) };
                 let made = made.inspect_err(|error| {
                     tracing::warn!(device = card.name, %error, "I/Os with the memory of a program are copied");
@@ -530,8 +533,9 @@ impl Card {
         access: Access,
     ) -> Result<Arc<MemoryRegion>, RdmaError> {
         let register = |owner| {
-            // SAFETY: `owner` keeps the memory allocated. Peers write only to destinations of calls. Nothing refers to
-            // their bytes until the peer has replied or its queue pair was destroyed (see `queues` and `calls`).
+            // SAFETY: `owner` keeps the memory allocated. Peers write only to destinations of
+            // calls. Nothing refers to their bytes until the peer has replied or its queue pair was
+            // destroyed (see `queues` and `calls`).
             unsafe {
                 MemoryRegion::register(&self.domain, region.start, region.length, access, owner)
             }

@@ -1,14 +1,17 @@
 //! The requests of a queue pair, and the memory that they use.
 //!
-//! Invariant: everything that the device may access is in `Accessed`. Memory leaves it when its request has completed,
-//! or when the queue pair was destroyed. So a task that stops waiting for a request does not release its memory.
+//! Invariant: everything that the device may access is in `Accessed`. Memory leaves it when its
+//! request has completed, or when the queue pair was destroyed. So a task that stops waiting for a
+//! request does not release its memory.
 //!
-//! Frames travel in messages of at most `MESSAGE_BYTES`. A side may send a message only if the other one has posted a
-//! RECV for it. Each message tells how many RECVs its sender has posted again. If there is nothing to send, an empty
-//! message does this. There are RECVs for empty messages as well: a side sends the next one only after the other has
-//! sent `RETURNED_AT_ONCE` more messages, and so has received the one before.
+//! Frames travel in messages of at most `MESSAGE_BYTES`. A side may send a message only if the
+//! other one has posted a RECV for it. Each message tells how many RECVs its sender has posted
+//! again. If there is nothing to send, an empty message does this. There are RECVs for empty
+//! messages as well: a side sends the next one only after the other has sent `RETURNED_AT_ONCE`
+//! more messages, and so has received the one before.
 //!
-//! With a `Seal`, each message that is not empty ends with a hash. None of its bytes is used before that was checked.
+//! With a `Seal`, each message that is not empty ends with a hash. None of its bytes is used before
+//! that was checked.
 
 use std::{collections::VecDeque, io::IoSlice, mem, sync::Arc};
 
@@ -30,7 +33,8 @@ use crate::transport::PushPermit;
 
 /// The longest message. Most requests and replies are much shorter.
 pub(super) const MESSAGE_BYTES: usize = 4096;
-/// The messages on their way to the peer. This many bytes per round trip are enough for lists of directories.
+/// The messages on their way to the peer. This many bytes per round trip are enough for lists of
+/// directories.
 pub(super) const SENDS: usize = 32;
 /// How many messages the peer may send before this side has read some.
 pub(super) const MESSAGES: u32 = 28;
@@ -39,21 +43,23 @@ const EMPTY_MESSAGES: usize = 4;
 pub(super) const RECEIVES: usize = MESSAGES as usize + EMPTY_MESSAGES;
 /// An empty message is sent when the peer does not know of this many RECVs.
 const RETURNED_AT_ONCE: u32 = MESSAGES / 2;
-/// The READs and WRITEs in the queue. More would gain nothing, because the device works on them in order.
+/// The READs and WRITEs in the queue. More would gain nothing, because the device works on them in
+/// order.
 pub(super) const TRANSFERS: usize = 64;
 /// The length of the send queue, with one entry for `flush`.
 pub(super) const SEND_REQUESTS: usize = SENDS + TRANSFERS + EMPTY_MESSAGES + 1;
 
 /// At least one of this many requests reports its completion, and with it that of the others.
 const UNREPORTED_MAX: u32 = 8;
-/// The memory of a longer WRITE is given back as soon as possible, and not with the reply that follows.
+/// The memory of a longer WRITE is given back as soon as possible, and not with the reply that
+/// follows.
 const SMALL_WRITE: usize = 64 << 10;
 
 /// The id of all RECVs. They complete in order.
 const RECEIVED: u64 = u64::MAX;
 
-/// Everything that the device may access. Fields are dropped in this order: the queue pair is destroyed first, and then
-/// the memory may be used for something else.
+/// Everything that the device may access. Fields are dropped in this order: the queue pair is
+/// destroyed first, and then the memory may be used for something else.
 pub(super) struct Accessed {
     pub(super) queue_pair: QueuePair,
     /// The registration of the memory of all messages.
@@ -87,8 +93,8 @@ pub(super) struct TransferResources {
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-/// Buffers of a client that its server may access although the connection has ended. They are released when the queue
-/// pair was destroyed.
+/// Buffers of a client that its server may access although the connection has ended. They are
+/// released when the queue pair was destroyed.
 pub(super) struct RetainedBuffers(Mutex<Option<Vec<SharedBuf>>>);
 
 impl RetainedBuffers {
@@ -109,7 +115,8 @@ impl Drop for RetainedUntilDrop {
 }
 
 impl Accessed {
-    /// A queue pair whose messages lie in `messages`. Also returns what keeps buffers until it is destroyed.
+    /// A queue pair whose messages lie in `messages`. Also returns what keeps buffers until it is
+    /// destroyed.
     pub(super) fn new(
         queue_pair: QueuePair,
         messages: Arc<MemoryRegion>,
@@ -133,7 +140,8 @@ impl Accessed {
             id: RECEIVED,
             segments: &segments,
         };
-        // SAFETY: `posted` owns the buffer until the request has completed, or until the queue pair was destroyed.
+        // SAFETY: `posted` owns the buffer until the request has completed, or until the queue pair
+        // was destroyed.
         Ok(unsafe { self.queue_pair.post_receive(&[request]) }?)
     }
 }
@@ -232,9 +240,9 @@ impl Queues {
         };
         self.next_id += 1;
         accessed.sent.push_back(sent);
-        // SAFETY: `accessed.sent` owns the memory and its registration until the request has completed, or until the
-        // queue pair was destroyed. Nothing refers to the bytes meanwhile: a `RegisteredBuf` is their only view, and
-        // those of a `SharedBuf` never change.
+        // SAFETY: `accessed.sent` owns the memory and its registration until the request has
+        // completed, or until the queue pair was destroyed. Nothing refers to the bytes meanwhile:
+        // a `RegisteredBuf` is their only view, and those of a `SharedBuf` never change.
         Ok(unsafe { accessed.queue_pair.post_send(&[request]) }?)
     }
 
@@ -349,8 +357,8 @@ impl Queues {
         Ok(receiver)
     }
 
-    /// Takes the memory of completed requests back. Adds READs and WRITEs to `done`, for the caller to drop when it has
-    /// released its locks.
+    /// Takes the memory of completed requests back. Adds READs and WRITEs to `done`, for the caller
+    /// to drop when it has released its locks.
     pub(super) fn complete(
         &mut self,
         completion: &Completion,
@@ -402,15 +410,16 @@ impl Queues {
         accessed.is_none_or(|accessed| accessed.sent.is_empty())
     }
 
-    /// Ends the connection. The caller drops the result, which can take a while. What has arrived can still be
-    /// received.
+    /// Ends the connection. The caller drops the result, which can take a while. What has arrived
+    /// can still be received.
     pub(super) fn end(&mut self, reason: RdmaError) -> Option<Accessed> {
         self.end.get_or_insert(reason);
         self.accessed.take()
     }
 }
 
-/// Copies bytes from `offset` of the first slice on. Advances both, and returns the number of bytes.
+/// Copies bytes from `offset` of the first slice on. Advances both, and returns the number of
+/// bytes.
 fn gather(slices: &mut &[IoSlice<'_>], offset: &mut usize, into: &mut [u8]) -> usize {
     let mut filled = 0;
     while filled < into.len()

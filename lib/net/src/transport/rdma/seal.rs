@@ -1,10 +1,11 @@
 //! Keyed hashes for the messages of a connection that has begun with TLS (protocol AU16).
 //!
-//! A packet does not show which process has sent it. So each user of the peer's host who may use its card can send messages
-//! to the queue pair of a connection. Only the two ends of the connection have the keys for the hashes.
+//! A packet does not show which process has sent it. So each user of the peer's host who may use
+//! its card can send messages to the queue pair of a connection. Only the two ends of the
+//! connection have the keys for the hashes.
 //!
-//! Each direction has its own key and counts its messages. So a message cannot be repeated, left out, or returned to its
-//! sender. Payload that travels by READ or WRITE has no such hash.
+//! Each direction has its own key and counts its messages. So a message cannot be repeated, left
+//! out, or returned to its sender. Payload that travels by READ or WRITE has no such hash.
 
 use blake3::{Hash, Hasher, KEY_LEN, OUT_LEN};
 use rustls::Connection;
@@ -57,7 +58,8 @@ impl Seal {
         Self { sent, received }
     }
 
-    /// Appends the hash to the first `length` bytes of `message`, which has space for it. Returns the new length.
+    /// Appends the hash to the first `length` bytes of `message`, which has space for it. Returns
+    /// the new length.
     pub(super) fn append(&mut self, message: &mut [u8], length: usize) -> usize {
         let hash = self.sent.next(&message[..length]);
         message[length..length + HASH_BYTES].copy_from_slice(hash.as_bytes());

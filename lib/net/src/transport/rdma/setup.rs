@@ -1,4 +1,5 @@
-//! Makes queue pairs and connects them. These functions wait for the kernel, so they run on threads for blocking work.
+//! Makes queue pairs and connects them. These functions wait for the kernel, so they run on threads
+//! for blocking work.
 
 use std::sync::Arc;
 
@@ -22,9 +23,9 @@ use crate::frame::RdmaAddress;
 /// The READs that a card answers at the same time on one connection. More need memory of the card.
 const READS_MAX: u8 = 16;
 
-/// A packet is sent again when it was not acknowledged after 0.27 s (4.096 us * 2^16), and up to 6 times. So a
-/// connection ends about 2 s after the network or the host of the peer has failed, and some devices wait up to four
-/// times as long.
+/// A packet is sent again when it was not acknowledged after 0.27 s (4.096 us * 2^16), and up to 6
+/// times. So a connection ends about 2 s after the network or the host of the peer has failed, and
+/// some devices wait up to four times as long.
 const ACKNOWLEDGEMENT: u8 = 16;
 
 /// A queue pair that is not connected. It can already receive messages.
@@ -40,8 +41,8 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    /// Makes a queue pair. The peer can access the memory of calls if this is a client. `random` determines the numbers
-    /// of packets.
+    /// Makes a queue pair. The peer can access the memory of calls if this is a client. `random`
+    /// determines the numbers of packets.
     pub(crate) fn new(
         candidate: Candidate,
         is_client: bool,
@@ -104,7 +105,8 @@ impl Prepared {
         }
     }
 
-    /// Connects to the queue pair of the other side. It must do the same before this side sends something.
+    /// Connects to the queue pair of the other side. It must do the same before this side sends
+    /// something.
     pub(crate) fn connect(
         self,
         peer: &RdmaAddress,

@@ -1,9 +1,9 @@
-//! A connection with RDMA: a stream of bytes for frames, like a socket, and transfers between the buffers of both
-//! sides.
+//! A connection with RDMA: a stream of bytes for frames, like a socket, and transfers between the
+//! buffers of both sides.
 //!
-//! A task for each connection waits for completions (`run`). It ends when the sending half of the stream is dropped,
-//! when the peer closes the TCP connection that belongs to this one, or when a request fails. It then destroys the
-//! queue pair.
+//! A task for each connection waits for completions (`run`). It ends when the sending half of the
+//! stream is dropped, when the peer closes the TCP connection that belongs to this one, or when a
+//! request fails. It then destroys the queue pair.
 
 use std::{
     io::{self, IoSlice},
@@ -91,12 +91,13 @@ impl RdmaSocket {
         )
     }
 
-    /// Does the work of the connection until it ends. `peer_gone` ends when the peer has closed its side. It is dropped
-    /// after the queue pair was destroyed.
+    /// Does the work of the connection until it ends. `peer_gone` ends when the peer has closed its
+    /// side. It is dropped after the queue pair was destroyed.
     pub(crate) async fn run(self: Arc<Self>, env: Env, peer_gone: BoxFuture<'static, ()>) {
         let mut peer_gone = peer_gone;
         let notifications = self.completions.clone();
-        // SAFETY: the queue never changes its descriptor, and keeps it open until the `AsyncFd` has dropped it.
+        // SAFETY: the queue never changes its descriptor, and keeps it open until the `AsyncFd` has
+        // dropped it.
         let notifications =
             unsafe { AsyncFd::register_with_interest(notifications, Interest::READABLE) };
         let reason = match notifications {
@@ -132,7 +133,8 @@ impl RdmaSocket {
         }
     }
 
-    /// Returns when the queue pair was destroyed, also if another thread does that. The peer cannot access any memory through it then.
+    /// Returns when the queue pair was destroyed, also if another thread does that. The peer cannot
+    /// access any memory through it then.
     fn destroy(&self) {
         let _alone = self.destroying.lock();
         let accessed = self.queues.lock().end(RdmaError::Closed);
@@ -285,7 +287,8 @@ impl RdmaSocket {
         Ok(filled)
     }
 
-    /// Writes to a buffer of the client. Returns when the device will do this before it sends later messages.
+    /// Writes to a buffer of the client. Returns when the device will do this before it sends later
+    /// messages.
     pub(super) async fn write_to(
         &self,
         to: RemoteBuf,

@@ -1,5 +1,5 @@
-//! Buffers that a peer accesses after the connection has ended, and networks that fail. Without a card, nothing is
-//! tested.
+//! Buffers that a peer accesses after the connection has ended, and networks that fail. Without a
+//! card, nothing is tested.
 
 use std::{process::Command, time::Duration};
 
@@ -85,7 +85,8 @@ async fn allocate_at(env: &Env, pool: &BufPool, address: usize) -> RegisteredBuf
     }
 }
 
-/// The server writes before and after the connection has ended, although nothing waits for it any more.
+/// The server writes before and after the connection has ended, although nothing waits for it any
+/// more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA card; the suite `rdma` runs it"]
 async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {

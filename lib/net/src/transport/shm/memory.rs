@@ -1,8 +1,9 @@
 //! The memory of a client, at its server.
 //!
-//! The server maps it, but only the kernel accesses the mapped pages: it copies bytes, or lets a disk write to them. So
-//! a client that frees pages, or a machine without memory, causes an error and no signal. Reading and writing the file
-//! would do the same, but write(2) takes a lock of the file, and a client has one file for all its buffers.
+//! The server maps it, but only the kernel accesses the mapped pages: it copies bytes, or lets a
+//! disk write to them. So a client that frees pages, or a machine without memory, causes an error
+//! and no signal. Reading and writing the file would do the same, but write(2) takes a lock of the
+//! file, and a client has one file for all its buffers.
 
 use std::{
     collections::BTreeMap,
@@ -38,8 +39,8 @@ const MEMORIES_MAX: usize = 512;
 /// A file, by device and inode.
 type FileKey = (u64, u64);
 
-/// The memories that clients have passed to a server. A client has several connections and passes the same memory on
-/// each, which is mapped once.
+/// The memories that clients have passed to a server. A client has several connections and passes
+/// the same memory on each, which is mapped once.
 #[derive(Default)]
 pub(crate) struct PeerMemories(Mutex<BTreeMap<FileKey, Weak<Mapping>>>);
 
@@ -47,7 +48,8 @@ pub(crate) struct PeerMemories(Mutex<BTreeMap<FileKey, Weak<Mapping>>>);
 pub(crate) struct PeerMemory(Arc<Mapping>);
 
 impl PeerMemories {
-    /// Checks what a client has passed, and maps it: memory that nothing can shrink, and that the server may write to.
+    /// Checks what a client has passed, and maps it: memory that nothing can shrink, and that the
+    /// server may write to.
     pub(crate) fn open(&self, passed: Option<OwnedFd>) -> Result<PeerMemory, MemoryError> {
         let unsuitable = |what| Err(MemoryError::Unsuitable { what });
         let Some(file) = passed else {
@@ -107,7 +109,8 @@ impl PeerMemory {
         }
     }
 
-    /// Copies a buffer of the client. Tells `moved` how many bytes it has copied since the last time.
+    /// Copies a buffer of the client. Tells `moved` how many bytes it has copied since the last
+    /// time.
     async fn copy(
         &self,
         source: RemoteBuf,

@@ -1,7 +1,9 @@
-//! The Unix socket at which a client waits for a server, and the descriptor that the client passes over it.
+//! The Unix socket at which a client waits for a server, and the descriptor that the client passes
+//! over it.
 //!
-//! The name of the socket is not a file name (it is in the abstract namespace), so a killed process leaves nothing
-//! behind. The name exists only in the network namespace of the client. A server in another one does not find it.
+//! The name of the socket is not a file name (it is in the abstract namespace), so a killed process
+//! leaves nothing behind. The name exists only in the network namespace of the client. A server in
+//! another one does not find it.
 
 use std::{
     io::{self, IoSlice, IoSliceMut, Read, Write},
@@ -79,14 +81,15 @@ impl Listener {
 
 /// Whether the peer belongs to the user of this process.
 ///
-/// Another user could pass a descriptor that blocks the server when it is closed, or listen at the port of a stopped
-/// server and get the buffers of its clients.
+/// Another user could pass a descriptor that blocks the server when it is closed, or listen at the
+/// port of a stopped server and get the buffers of its clients.
 fn is_same_user(stream: &UnixStream) -> io::Result<bool> {
     let (own, peer) = (geteuid().as_raw(), stream.peer_cred()?.uid());
     Ok(own == peer && own != UNKNOWN_USER)
 }
 
-/// Connects to the socket of a client. Never waits: the client listens already, or the socket is refused.
+/// Connects to the socket of a client. Never waits: the client listens already, or the socket is
+/// refused.
 ///
 /// # Errors
 /// Also when the client belongs to another user.
@@ -116,15 +119,16 @@ pub(crate) fn pass_memory(socket: impl AsFd, memory: BorrowedFd<'_>) -> io::Resu
 }
 
 fn wait_for(socket: BlockingStream, interest: Interest) -> io::Result<AsyncFd<BlockingStream>> {
-    // SAFETY: the descriptor belongs to `socket`, so it stays open and the same as long as that exists.
+    // SAFETY: the descriptor belongs to `socket`, so it stays open and the same as long as that
+    // exists.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
 /// A connected Unix socket.
 ///
-/// The runtime waits only for its input. If it also waited for space, each message that the peer reads would wake a thread
-/// of this process, even though there was always enough space. These useless wake-ups took a third of the processor time of
-/// small reads.
+/// The runtime waits only for its input. If it also waited for space, each message that the peer
+/// reads would wake a thread of this process, even though there was always enough space. These
+/// useless wake-ups took a third of the processor time of small reads.
 pub(crate) struct LocalSocket(AsyncFd<BlockingStream>);
 
 impl AsFd for LocalSocket {

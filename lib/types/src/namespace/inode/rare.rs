@@ -29,11 +29,14 @@ pub struct RareInode {
     pub snapshots_of: Option<FilesetId>,
     /// In a directory in `.snapshots`: which snapshot it shows, who has taken it, and when.
     pub snapshot: Option<Box<SnapshotTop>>,
-    /// In a file of a snapshot: how many names it had. They get their records one by one (protocol CL6).
+    /// In a file of a snapshot: how many names it had. They get their records one by one
+    /// (protocol CL6).
     pub name_count: Option<u32>,
-    /// In an inode without a name: when it got into the trash, in nanoseconds since 1970 (protocol TS1).
+    /// In an inode without a name: when it got into the trash, in nanoseconds since 1970
+    /// (protocol TS1).
     pub trashed_ns: Option<u64>,
-    /// In a directory: how often it has come back from the trash. A kernel then knows that it is not the removed one.
+    /// In a directory: how often it has come back from the trash. A kernel then knows that it is
+    /// not the removed one.
     pub generation: u64,
     /// The fields of later releases.
     pub extensions: Extensions,

@@ -47,7 +47,8 @@ pub struct SetXattrRequest {
     pub mode: XattrMode,
 }
 
-/// Sets the layout of files that are created in a directory from now on. New subdirectories inherit it.
+/// Sets the layout of files that are created in a directory from now on. New subdirectories inherit
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetLayoutRequest {
     /// The directory.
@@ -56,8 +57,8 @@ pub struct SetLayoutRequest {
     pub layout: Option<LayoutWish>,
 }
 
-/// The wanted values of a directory's layout. For the others the current ones are kept, or those of the metadata
-/// server's configuration are used.
+/// The wanted values of a directory's layout. For the others the current ones are kept, or those of
+/// the metadata server's configuration are used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutWish {
     /// The chain table, which determines the chains and thereby the disks.
@@ -114,7 +115,8 @@ pub struct StatFsReply {
     pub capacity_bytes: u64,
     /// The free bytes of all disks.
     pub free_bytes: u64,
-    /// The part of them that new files can use if their directory has no layout. A chain takes no more than its fullest disk.
+    /// The part of them that new files can use if their directory has no layout. A chain takes no
+    /// more than its fullest disk.
     pub available_bytes: u64,
     /// The approximate number of inodes.
     pub inode_count: u64,

@@ -32,7 +32,8 @@ pub struct MarkLackingRequest {
     pub path: Vec<u8>,
 }
 
-/// What has to be added to a counter. Operations do not change by how much it is wrong, so this can be added at any later time.
+/// What has to be added to a counter. Operations do not change by how much it is wrong, so this can
+/// be added at any later time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Correction {
     /// To the bytes and the files of a quota or cache. Both wrap around.
@@ -57,7 +58,8 @@ pub struct UsageRequest {
 /// See `SumUsage`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReply {
-    /// The data and the names that were found, by their owners. Each name of a file counts for a part of its data.
+    /// The data and the names that were found, by their owners. Each name of a file counts for a
+    /// part of its data.
     pub by_user: Vec<(u32, Amount)>,
     /// The requests for the rest.
     pub rest: Vec<UsageRequest>,

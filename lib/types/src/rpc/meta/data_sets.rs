@@ -26,7 +26,8 @@ pub struct AddDataSetRequest {
 
 /// The most objects in one page of a listing, as buckets return them.
 pub const LISTED_MAX: usize = 1000;
-/// The most inodes that one page of a listing may create. Keys with many names need a directory for each.
+/// The most inodes that one page of a listing may create. Keys with many names need a directory for
+/// each.
 pub const IMPORTED_MAX: usize = 2000;
 
 /// An object in a listing.
@@ -42,7 +43,8 @@ pub struct ListedObject {
     pub modified_ns: i64,
 }
 
-/// How many inodes the files of these objects need at most, with their directories. The keys are sorted.
+/// How many inodes the files of these objects need at most, with their directories. The keys are
+/// sorted.
 pub fn inodes_needed<'a>(objects: impl IntoIterator<Item = &'a ListedObject>) -> usize {
     let (mut needed, mut before) = (0, "");
     for object in objects {
@@ -62,7 +64,8 @@ pub fn inodes_needed<'a>(objects: impl IntoIterator<Item = &'a ListedObject>) ->
 pub struct ImportRequest {
     /// The data set.
     pub data_set: InodeId,
-    /// At most `LISTED_MAX` objects in byte order of their keys, which need at most `IMPORTED_MAX` inodes.
+    /// At most `LISTED_MAX` objects in byte order of their keys, which need at most `IMPORTED_MAX`
+    /// inodes.
     pub objects: Vec<ListedObject>,
     /// Apply the changes, and do not only count them.
     pub applies: bool,
@@ -73,7 +76,8 @@ pub struct ImportRequest {
 /// What a page of a listing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportReply {
-    /// The counts of this page. `found` is less than the number of objects if the last ones have to be sent again.
+    /// The counts of this page. `found` is less than the number of objects if the last ones have to
+    /// be sent again.
     pub listing: Listing,
     /// The time of the server, in nanoseconds since 1970.
     pub now_ns: u64,
@@ -93,7 +97,8 @@ pub struct PruneRequest {
 /// Begins or ends work on a data set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataSetChange {
-    /// The whole prefix is being listed, and this was found so far. With `true`, it is the end, at which a new directory appears.
+    /// The whole prefix is being listed, and this was found so far. With `true`, it is the end, at
+    /// which a new directory appears.
     Listed(Listing, bool),
     /// Remove all files that users have not created, and then the directory.
     Remove,
@@ -188,7 +193,8 @@ pub struct ListObjectsRequest {
 /// A page of the files of a data set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListObjectsReply {
-    /// The files with their keys, and the directories that have an object of their own, whose length is 0.
+    /// The files with their keys, and the directories that have an object of their own, whose
+    /// length is 0.
     pub files: Vec<(String, ObjectFile)>,
     /// The key after which the next page begins; `None` at the end.
     pub next: Option<String>,
@@ -201,8 +207,8 @@ pub struct BindUploadRequest {
     pub directory: InodeId,
     /// Its path, for people.
     pub path: String,
-    /// The bucket, and the prefix of all keys: `s3://lake/checkpoints/`. `None`: the movers end the upload. If they were told so already, the
-    /// record is removed.
+    /// The bucket, and the prefix of all keys: `s3://lake/checkpoints/`. `None`: the movers end the
+    /// upload. If they were told so already, the record is removed.
     pub target: Option<String>,
 }
 

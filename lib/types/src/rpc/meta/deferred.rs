@@ -1,4 +1,5 @@
-//! Changes of attributes that a client with a write lease sends with its next report (protocol LE15).
+//! Changes of attributes that a client with a write lease sends with its next report
+//! (protocol LE15).
 
 use serde::{Deserialize, Serialize};
 

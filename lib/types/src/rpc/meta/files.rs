@@ -43,7 +43,8 @@ pub struct SetLockRequest {
     pub owner: LockOwner,
     /// The requested change.
     pub change: LockChange,
-    /// A program gets the refusal. So the server first asks the clients in the way whether they have closed the file (protocol LE14).
+    /// A program gets the refusal. So the server first asks the clients in the way whether they
+    /// have closed the file (protocol LE14).
     pub is_last_attempt: bool,
 }
 
@@ -94,8 +95,8 @@ pub struct LengthReport {
     pub end: u64,
     /// The truncate version that the writer has seen.
     pub truncate_version: TruncateVersion,
-    /// There may be data beyond `end`, but the writer does not know it, because a write has failed, or a truncate by another client may
-    /// have cut that data. The chains are asked for the length.
+    /// There may be data beyond `end`, but the writer does not know it, because a write has failed,
+    /// or a truncate by another client may have cut that data. The chains are asked for the length.
     pub ask_chains: bool,
     /// The writes may have created or filled holes, so the data in the chunks has to be counted.
     pub count_holes: bool,
@@ -112,10 +113,12 @@ pub struct CloseRequest {
     pub inode: InodeId,
     /// The session.
     pub session: SessionId,
-    /// The writer's report; `None` when nothing was written. With a report, mtime and ctime are set.
+    /// The writer's report; `None` when nothing was written. With a report, mtime and ctime are
+    /// set.
     pub length: Option<LengthReport>,
-    /// The program may still use the file. If the file has no name any more, only the report counts and the session goes
-    /// on: its end would remove the data. A report with an old truncate version is refused, and the session goes on too.
+    /// The program may still use the file. If the file has no name any more, only the report counts
+    /// and the session goes on: its end would remove the data. A report with an old truncate
+    /// version is refused, and the session goes on too.
     pub keeps_removed: bool,
 }
 
@@ -124,7 +127,8 @@ pub struct CloseRequest {
 pub struct SyncRequest {
     /// The file.
     pub inode: InodeId,
-    /// The write session; `None` for a file that was opened for reading, for which fsync is allowed too.
+    /// The write session; `None` for a file that was opened for reading, for which fsync is allowed
+    /// too.
     pub session: Option<SessionId>,
     /// The writer's report; `None` when nothing was written since the last one.
     pub length: Option<LengthReport>,

@@ -122,8 +122,8 @@ pub enum CloneKind {
     Lazy,
     /// It gets its name when it is filled, and hard links stay together (protocol CL6).
     Full,
-    /// Like `Full`, but it is no fileset, and a file replaces what has the name. With an empty name, its entries replace those of the
-    /// directory (protocol CL7).
+    /// Like `Full`, but it is no fileset, and a file replaces what has the name. With an empty
+    /// name, its entries replace those of the directory (protocol CL7).
     Restore,
 }
 
@@ -132,7 +132,8 @@ pub enum CloneKind {
 pub struct CloneRequest {
     /// The name of the clone.
     pub name: Vec<u8>,
-    /// The directory that is cloned, or that contains `source_name`. A directory has to be in a snapshot, or the top of a fileset.
+    /// The directory that is cloned, or that contains `source_name`. A directory has to be in a
+    /// snapshot, or the top of a fileset.
     pub source: InodeId,
     /// The name of what is cloned; empty for the directory itself.
     pub source_name: Vec<u8>,
@@ -156,7 +157,8 @@ pub struct CloneProgress {
 /// Refers to a page of the trash of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashRequest {
-    /// The names that lead to the directory. Where one does not exist, the directory that had it last is meant.
+    /// The names that lead to the directory. Where one does not exist, the directory that had it
+    /// last is meant.
     pub path: Vec<Vec<u8>>,
     /// The page begins after this name; empty for the first one.
     pub after: Vec<u8>,
@@ -189,7 +191,8 @@ pub struct RestoreTrashRequest {
 pub struct Restored {
     /// Its entries are those that have their names again.
     pub page: TrashPage,
-    /// The entries that stay in the trash, because their names are taken or the caller lacks a right.
+    /// The entries that stay in the trash, because their names are taken or the caller lacks a
+    /// right.
     pub skipped: u32,
 }
 

@@ -18,17 +18,21 @@ pub struct FollowRequest {
     pub open: Vec<StillOpen>,
     /// The client asks for no further term: it uses nothing any more that it knows.
     pub ends: bool,
-    /// The server knows of everything that the client had written when this term began. So a new server need not assume any more that the
-    /// client has write leases of its predecessor (protocol DU1).
+    /// The server knows of everything that the client had written when this term began. So a new
+    /// server need not assume any more that the client has write leases of its predecessor
+    /// (protocol DU1).
     pub has_reported: bool,
-    /// The client has asked for its open files in this term, so it is told before they are removed (protocol LE5).
+    /// The client has asked for its open files in this term, so it is told before they are removed
+    /// (protocol LE5).
     pub has_asked: bool,
-    /// Rises whenever the client turns to another server. So a late copy of a request cannot take the client back (protocol MS1).
+    /// Rises whenever the client turns to another server. So a late copy of a request cannot take
+    /// the client back (protocol MS1).
     pub moves: u64,
 }
 
-/// A file that a client has open. If it is about to be removed, a new session keeps its content. Without a session, the notice has ended
-/// the lease to which the file belongs, and the client still has to be told before the file is removed (protocol LE5).
+/// A file that a client has open. If it is about to be removed, a new session keeps its content.
+/// Without a session, the notice has ended the lease to which the file belongs, and the client
+/// still has to be told before the file is removed (protocol LE5).
 pub type StillOpen = (InodeId, Option<SessionId>);
 
 /// Gives back a write lease.
@@ -54,18 +58,21 @@ pub struct ReclaimRequest {
 /// Notices of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowReply {
-    /// The client's term. If it is another one than before, the client must not use what it knew before this request.
+    /// The client's term. If it is another one than before, the client must not use what it knew
+    /// before this request.
     pub term: u64,
     /// What is about to change. The client must not use any of it when it sends the confirmation.
     pub notices: Vec<Fact>,
     /// The number of the last notice.
     pub last: u64,
-    /// Set in the first reply of a term if the client was cut off or suspended before, or if the server cannot know that (protocol LE12).
+    /// Set in the first reply of a term if the client was cut off or suspended before, or if the
+    /// server cannot know that (protocol LE12).
     pub away: Option<Away>,
 }
 
-/// How long a metadata server had heard nothing from a client. If the server was restarted meanwhile, this is the time since its start.
-/// It is zero if the client comes from another server. The client also counts by itself.
+/// How long a metadata server had heard nothing from a client. If the server was restarted
+/// meanwhile, this is the time since its start. It is zero if the client comes from another server.
+/// The client also counts by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Away {
     /// The time in milliseconds.

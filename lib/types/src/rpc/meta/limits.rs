@@ -13,9 +13,11 @@ use crate::{
 pub struct SetLimitsRequest {
     /// The directory.
     pub top: InodeId,
-    /// The limits, or `None` to remove them. With `is_complete`, the client says that it has sent `Recount` for all directories.
+    /// The limits, or `None` to remove them. With `is_complete`, the client says that it has sent
+    /// `Recount` for all directories.
     pub limits: Option<Limits>,
-    /// Whether content of the directory may become part of a cache, or of a quota, that it does not belong to yet. A cache may remove it.
+    /// Whether content of the directory may become part of a cache, or of a quota, that it does not
+    /// belong to yet. A cache may remove it.
     pub includes_content: bool,
 }
 
@@ -52,7 +54,8 @@ pub struct ReserveRequest {
     pub bytes: u64,
 }
 
-/// The space that a file has in its quota, until its last session ends, it is truncated, or its writer gives the space back.
+/// The space that a file has in its quota, until its last session ends, it is truncated, or its
+/// writer gives the space back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserved {
     /// How many bytes of data it may have.

@@ -37,8 +37,8 @@ pub struct NameRequest {
 pub struct CreateRequest {
     /// The directory.
     pub parent: InodeId,
-    /// The name. Empty for a file without a name (O_TMPFILE), which needs a session and ends with it, unless it gets a name by
-    /// then.
+    /// The name. Empty for a file without a name (O_TMPFILE), which needs a session and ends with
+    /// it, unless it gets a name by then.
     pub name: Vec<u8>,
     /// The permission bits that the program requested.
     pub mode: u32,
@@ -80,11 +80,13 @@ pub struct NewName {
 /// The result of an operation that removes or moves names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedNames {
-    /// The directories of the names as they are after the change. One, if both names of a rename are in it.
+    /// The directories of the names as they are after the change. One, if both names of a rename
+    /// are in it.
     pub directories: Vec<Inode>,
     /// The inodes that had one of the names before. Their attributes have changed.
     pub inodes: Vec<InodeId>,
-    /// The file that has lost its last name and is kept because the request contains a `Hold` for it.
+    /// The file that has lost its last name and is kept because the request contains a `Hold` for
+    /// it.
     pub held: Option<InodeId>,
 }
 
@@ -142,16 +144,17 @@ pub struct LinkRequest {
     pub name: Vec<u8>,
 }
 
-/// Keeps a file that loses its last name until the session is closed, because the calling client has it open (protocol
-/// N6).
+/// Keeps a file that loses its last name until the session is closed, because the calling client
+/// has it open (protocol N6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The session to store if the file that loses its last name is one of `inodes`.
     pub session: SessionId,
     /// Files that the client has open.
     pub inodes: Vec<InodeId>,
-    /// The file that the client expects to remove. Its programs cannot open this file until the reply has arrived. Before another file is
-    /// removed, the client is asked like all others (protocol DU8).
+    /// The file that the client expects to remove. Its programs cannot open this file until the
+    /// reply has arrived. Before another file is removed, the client is asked like all others
+    /// (protocol DU8).
     pub expected: Option<InodeId>,
 }
 
@@ -162,7 +165,8 @@ pub struct UnlinkRequest {
     pub parent: InodeId,
     /// The name.
     pub name: Vec<u8>,
-    /// Keeps the removed file if the client has it open. `None` if the client has no file open, and expects none.
+    /// Keeps the removed file if the client has it open. `None` if the client has no file open, and
+    /// expects none.
     pub hold: Option<Hold>,
 }
 
@@ -175,7 +179,8 @@ pub enum RenameMode {
     NoReplace,
     /// RENAME_EXCHANGE: exchanges the two names, which must both exist.
     Exchange,
-    /// RENAME_WHITEOUT: like `Replace`, but the old name gets a whiteout, with which an overlay marks a removed file.
+    /// RENAME_WHITEOUT: like `Replace`, but the old name gets a whiteout, with which an overlay
+    /// marks a removed file.
     ReplaceAndWhiteout,
     /// Like `ReplaceAndWhiteout`, but fails if the new name exists (RENAME_NOREPLACE).
     NoReplaceAndWhiteout,
@@ -206,7 +211,8 @@ pub struct RenameRequest {
     pub new_name: Vec<u8>,
     /// How the new name is treated.
     pub mode: RenameMode,
-    /// Keeps the replaced file if the client has it open. `None` if the client has no file open, and expects none.
+    /// Keeps the replaced file if the client has it open. `None` if the client has no file open,
+    /// and expects none.
     pub hold: Option<Hold>,
 }
 
@@ -215,8 +221,8 @@ pub struct RenameRequest {
 pub struct ReadDirRequest {
     /// The directory.
     pub inode: InodeId,
-    /// Return the names after this one; empty for the first page. This works as a stable cursor, because entries are
-    /// sorted in byte order.
+    /// Return the names after this one; empty for the first page. This works as a stable cursor,
+    /// because entries are sorted in byte order.
     pub after: Vec<u8>,
     /// The most entries to return.
     pub limit: u32,
@@ -231,7 +237,8 @@ pub struct ReadDirEntry {
     pub name: Vec<u8>,
     /// The directory entry.
     pub dentry: Dentry,
-    /// The inode, if it was requested. Files can have none while another client writes one of them (protocol DU2).
+    /// The inode, if it was requested. Files can have none while another client writes one of them
+    /// (protocol DU2).
     pub inode: Option<Inode>,
 }
 

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::{Hold, LengthReport};
 use crate::id::{InodeId, SessionId};
 
-/// The most files that one request creates. The stored result must fit into one value of the store, also if each file inherits the
-/// largest ACL.
+/// The most files that one request creates. The stored result must fit into one value of the store,
+/// also if each file inherits the largest ACL.
 pub const UNNAMED_MAX: u32 = 24;
 
 /// Creates files without names.

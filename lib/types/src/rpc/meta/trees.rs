@@ -1,4 +1,5 @@
-//! The messages about trees inside of a tree, such as the claims of Kubernetes (protocol KU2 to KU5).
+//! The messages about trees inside of a tree, such as the claims of Kubernetes
+//! (protocol KU2 to KU5).
 
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +40,8 @@ pub struct RaiseLimitsRequest {
     pub parent: InodeId,
     /// The name in it.
     pub name: Vec<u8>,
-    /// The least that the tree is to have. A limit that the tree lacks is not added, and `None` leaves one as it is.
+    /// The least that the tree is to have. A limit that the tree lacks is not added, and `None`
+    /// leaves one as it is.
     pub limits: TreeLimits,
 }
 

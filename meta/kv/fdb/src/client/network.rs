@@ -1,7 +1,8 @@
 //! The thread of FoundationDB's client library, which can be started only once in a process.
 //!
-//! It must not run while the process exits, or the library crashes. So the last database that is closed stops the thread. A process that
-//! exits without closing its databases ends immediately, without running further exit handlers.
+//! It must not run while the process exits, or the library crashes. So the last database that is
+//! closed stops the thread. A process that exits without closing its databases ends immediately,
+//! without running further exit handlers.
 
 use std::{
     ffi::{c_int, c_void},
@@ -45,7 +46,8 @@ pub(crate) fn enter<T>(open: impl FnOnce() -> Result<T, FdbError>) -> Result<T, 
                 detail: error.message().to_owned(),
             })?;
         *network = Network::Running {
-            // SAFETY: the thread does not run while the process exits: see `leave` and `end_at_once`.
+            // SAFETY: the thread does not run while the process exits: see `leave` and
+            // `end_at_once`.
             _thread: unsafe { selected.boot() }.map_err(error)?,
             databases: 0,
         };
@@ -54,10 +56,11 @@ pub(crate) fn enter<T>(open: impl FnOnce() -> Result<T, FdbError>) -> Result<T, 
         return Err(KvError::Closed);
     };
     let opened = open();
-    // Registered each time, and after the library was used. Exit handlers run in reverse order, and this one must run before the library
-    // destroys its objects.
+    // Registered each time, and after the library was used. Exit handlers run in reverse order, and
+    // this one must run before the library destroys its objects.
     //
-    // SAFETY: the handler can run on any thread and uses no argument. If it cannot be registered, the process exits as without it.
+    // SAFETY: the handler can run on any thread and uses no argument. If it cannot be registered,
+    // the process exits as without it.
     let _not_registered = unsafe { on_exit(end_at_once, ptr::null_mut()) };
     *databases += usize::from(opened.is_ok());
     opened.map_err(error)
@@ -79,8 +82,8 @@ unsafe extern "C" {
     fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
 }
 
-/// Ends an exiting process immediately while the thread runs, so that the library's exit handlers do not run. All acknowledged commits are in
-/// the cluster.
+/// Ends an exiting process immediately while the thread runs, so that the library's exit handlers
+/// do not run. All acknowledged commits are in the cluster.
 extern "C" fn end_at_once(status: c_int, _argument: *mut c_void) {
     // When the lock is taken, another thread is starting or stopping the library.
     let network = NETWORK.try_lock();

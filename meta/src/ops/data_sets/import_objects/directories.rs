@@ -105,7 +105,8 @@ impl Import<'_> {
         Ok(Ok(Some(inode.id)))
     }
 
-    /// In a data set that is uploaded too, a directory that a program has made takes the objects of other clusters (protocol DS23).
+    /// In a data set that is uploaded too, a directory that a program has made takes the objects of
+    /// other clusters (protocol DS23).
     fn adopt(
         &mut self,
         txn: &mut dyn Transaction,

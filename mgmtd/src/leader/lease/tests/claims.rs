@@ -1,4 +1,5 @@
-//! Several processes with the id of one node (protocol M13, M14): the real rules of both sides, over a network that delays and loses.
+//! Several processes with the id of one node (protocol M13, M14): the real rules of both sides,
+//! over a network that delays and loses.
 
 use std::collections::VecDeque;
 

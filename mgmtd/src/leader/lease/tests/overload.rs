@@ -46,7 +46,8 @@ impl World {
         u64::try_from((self.now - self.start).as_millis()).unwrap()
     }
 
-    /// Node 3 is silent until it is declared failed, and then runs until it is taken back. Returns both times in milliseconds.
+    /// Node 3 is silent until it is declared failed, and then runs until it is taken back. Returns
+    /// both times in milliseconds.
     fn flap(&mut self) -> [u64; 2] {
         [(2, NodeStatus::Failed), (3, NodeStatus::Alive)].map(|(last, status)| {
             let begin = self.elapsed_ms();

@@ -13,12 +13,14 @@ pub(super) struct World {
     pub(super) numbers: BTreeMap<(u32, u64), u64>,
     /// The sum of versions that each node reports.
     pub(super) sums: BTreeMap<u32, u64>,
-    /// The test has skipped time with `at`. That stands for heartbeats that it does not care about, so none counts as late.
+    /// The test has skipped time with `at`. That stands for heartbeats that it does not care about,
+    /// so none counts as late.
     has_skipped: bool,
 }
 
 impl World {
-    /// Three storage nodes, and one chain with targets 1, 2, 3 on nodes 1, 2, 3. The leader has heard from all nodes.
+    /// Three storage nodes, and one chain with targets 1, 2, 3 on nodes 1, 2, 3. The leader has
+    /// heard from all nodes.
     pub(super) fn settled() -> Self {
         Self::of_size(3, 1)
     }
@@ -184,7 +186,8 @@ impl World {
         heartbeat
     }
 
-    /// Node 1 sends a heartbeat a moment later, as it does when another node has closed a target (OP16).
+    /// Node 1 sends a heartbeat a moment later, as it does when another node has closed a target
+    /// (OP16).
     pub(super) fn confirm(&mut self) -> &mut Self {
         self.now += Duration::from_millis(1);
         self.report(1, LocalState::UpToDate).unwrap();

@@ -1,14 +1,15 @@
 //! Files and memory regions that are registered with a ring.
 //!
-//! A read into a registered region does not need to pin its pages. This saves a third of the processor time for a read
-//! of 1 MiB, and a tenth for one of 4 KiB. Registering a region costs more than a single I/O saves, so a region is
-//! registered only after several uses, and a region in steady use is never replaced by another. Registration is an
-//! optimization: operations on anything else use the descriptor and the address.
+//! A read into a registered region does not need to pin its pages. This saves a third of the
+//! processor time for a read of 1 MiB, and a tenth for one of 4 KiB. Registering a region costs
+//! more than a single I/O saves, so a region is registered only after several uses, and a region in
+//! steady use is never replaced by another. Registration is an optimization: operations on anything
+//! else use the descriptor and the address.
 //!
-//! Invariant: a slot is reused only while its `in_use` is 0, so no entry in the ring refers to a slot that has changed.
-//! A region's id always stands for the same memory, because ids are never reused. The kernel holds registered pages
-//! itself. At worst it keeps freed memory until the ring has no more completions to handle, but it never writes to
-//! memory that belongs to another owner.
+//! Invariant: a slot is reused only while its `in_use` is 0, so no entry in the ring refers to a
+//! slot that has changed. A region's id always stands for the same memory, because ids are never
+//! reused. The kernel holds registered pages itself. At worst it keeps freed memory until the ring
+//! has no more completions to handle, but it never writes to memory that belongs to another owner.
 
 use std::{
     collections::HashMap,
@@ -23,8 +24,8 @@ use io_uring::IoUring;
 
 use crate::device::files::OpenFile;
 
-/// The number of slots for files: more than the table of open files has, so that files that were evicted from it while
-/// in use also fit.
+/// The number of slots for files: more than the table of open files has, so that files that were
+/// evicted from it while in use also fit.
 const FILES_MAX: u32 = 512;
 /// The slot after them, for the file of `keep`.
 const KEPT_FILE: u32 = FILES_MAX;
@@ -32,8 +33,8 @@ const KEPT_FILE: u32 = FILES_MAX;
 /// The number of slots for regions: the maximum number of operations in flight.
 const REGIONS_MAX: u32 = 1024;
 
-/// The maximum amount of memory that is registered for one disk. It can be neither swapped nor freed. It is part of the
-/// memory that `BufPool` keeps.
+/// The maximum amount of memory that is registered for one disk. It can be neither swapped nor
+/// freed. It is part of the memory that `BufPool` keeps.
 const REGISTERED_BYTES_MAX: usize = 128 << 20;
 
 /// Larger regions are not registered, because they would replace too many others.
@@ -42,7 +43,8 @@ const REGION_BYTES_MAX: usize = 16 << 20;
 /// A region is registered at this use.
 const USES_BEFORE: u32 = 4;
 
-/// The number of regions whose uses are counted at the same time. The index is the remainder of the region's id.
+/// The number of regions whose uses are counted at the same time. The index is the remainder of the
+/// region's id.
 const CANDIDATES: usize = 1024;
 
 /// A slot may be reused for another region when it was not used during this many operations.
@@ -68,7 +70,8 @@ impl Slot {
     }
 }
 
-/// The content of a slot. `life` can be upgraded as long as the registered object has users other than the kernel.
+/// The content of a slot. `life` can be upgraded as long as the registered object has users other
+/// than the kernel.
 #[derive(Debug)]
 struct SlotContent<T> {
     key: u64,
@@ -175,7 +178,8 @@ pub(super) struct Registered {
     candidates: Vec<(u64, u32)>,
     /// The value of `regions_freed` when freed regions were last searched for.
     regions_freed: u64,
-    /// Until the clock of `regions` reaches this value, no slot can have been idle long enough to be reused.
+    /// Until the clock of `regions` reaches this value, no slot can have been idle long enough to
+    /// be reused.
     full_until: u64,
 }
 
@@ -203,8 +207,9 @@ impl Registered {
         (self.files, self.regions) = (None, None);
     }
 
-    /// Makes the ring hold a file for as long as the ring exists. If the process is killed, the kernel frees the ring's
-    /// table only after all its operations have ended. Kernels before 5.19 lack such a table and hold nothing.
+    /// Makes the ring hold a file for as long as the ring exists. If the process is killed, the
+    /// kernel frees the ring's table only after all its operations have ended. Kernels before 5.19
+    /// lack such a table and hold nothing.
     pub(super) fn keep(&self, ring: &IoUring, file: &File) {
         let kept = ring
             .submitter()
@@ -276,8 +281,8 @@ impl Registered {
         self.register_region(ring, region)
     }
 
-    /// Ensures that there is a free slot and enough bytes remain. Returns `None` when all regions that could be
-    /// replaced are in use.
+    /// Ensures that there is a free slot and enough bytes remain. Returns `None` when all regions
+    /// that could be replaced are in use.
     fn free_space(&mut self, ring: &IoUring, bytes: usize) -> Option<()> {
         let table = self.regions.as_ref()?;
         if table.clock < self.full_until {
@@ -337,8 +342,8 @@ impl Registered {
         }
     }
 
-    /// Ends the use of slots by a completed operation. Unregisters the file if it has been closed and this was its last
-    /// use.
+    /// Ends the use of slots by a completed operation. Unregisters the file if it has been closed
+    /// and this was its last use.
     pub(super) fn done(&mut self, ring: &IoUring, file: Option<Slot>, region: Option<Slot>) {
         if let (Some(slot), Some(table)) = (region, &mut self.regions) {
             table.give_back(slot);
@@ -351,7 +356,8 @@ impl Registered {
         }
     }
 
-    /// Unregisters files that are not open any more. Otherwise removed files would keep their space.
+    /// Unregisters files that are not open any more. Otherwise removed files would keep their
+    /// space.
     pub(super) fn release_files(&mut self, ring: &IoUring) {
         let dead = self.files.as_ref().map(Table::dead).unwrap_or_default();
         for slot in dead {
@@ -375,8 +381,9 @@ impl Registered {
 }
 
 fn update_buffer(ring: &IoUring, slot: Slot, memory: libc::iovec) -> io::Result<()> {
-    // SAFETY: the memory is a live region (or nothing). The kernel itself holds the pages until they are unregistered.
-    // It writes to them only for entries that name this slot, and their operations own the region.
+    // SAFETY: the memory is a live region (or nothing). The kernel itself holds the pages until
+    // they are unregistered. It writes to them only for entries that name this slot, and their
+    // operations own the region.
     unsafe {
         ring.submitter()
             .register_buffers_update(slot.0, &[memory], None)
@@ -421,7 +428,8 @@ mod tests {
             let other = file();
             let taken = registered.take_file(&ring, &other);
             assert!(taken.is_some() && taken != slot);
-            // The file is closed while it is registered, like a file that was evicted without a later release.
+            // The file is closed while it is registered, like a file that was evicted without a
+            // later release.
             registered.files.as_mut().unwrap().give_back(taken.unwrap());
         }
         assert_eq!(registered.take_file(&ring, &used), slot);

@@ -1,17 +1,20 @@
-//! The io_uring of one disk: callers submit operations directly to the kernel, and one task handles completions.
+//! The io_uring of one disk: callers submit operations directly to the kernel, and one task handles
+//! completions.
 //!
-//! There is no dedicated thread. Waking one, which then wakes the caller, left the device idle for a fifth of the time.
-//! Instead, the task waits until the ring's descriptor is readable, like for a socket, on the threads that also run the
-//! callers. It handles one batch of completions, lets the notified callers run, and then handles the next batch. So the
-//! device gets new work before all completions have been handled. Operations that arrive in the meantime are collected,
-//! because on a virtual machine each submission costs one exit to the host.
+//! There is no dedicated thread. Waking one, which then wakes the caller, left the device idle for
+//! a fifth of the time. Instead, the task waits until the ring's descriptor is readable, like for a
+//! socket, on the threads that also run the callers. It handles one batch of completions, lets the
+//! notified callers run, and then handles the next batch. So the device gets new work before all
+//! completions have been handled. Operations that arrive in the meantime are collected, because on
+//! a virtual machine each submission costs one exit to the host.
 //!
-//! The task does not busy-wait. Waiting 10 to 200 microseconds for callers did not increase the number of 4 KiB reads
-//! on two cores, and cost up to 3 microseconds more processor time per read, because it blocks the core that the
-//! callers need.
+//! The task does not busy-wait. Waiting 10 to 200 microseconds for callers did not increase the
+//! number of 4 KiB reads on two cores, and cost up to 3 microseconds more processor time per read,
+//! because it blocks the core that the callers need.
 //!
-//! Invariant: an operation in flight is listed in `InFlight` and owns its memory and its file until its completion has
-//! been handled. If the ring ends before that, the memory is leaked, because the kernel may still use it.
+//! Invariant: an operation in flight is listed in `InFlight` and owns its memory and its file until
+//! its completion has been handled. If the ring ends before that, the memory is leaked, because the
+//! kernel may still use it.
 
 use std::{
     fmt,
@@ -69,7 +72,8 @@ impl Durable {
     }
 }
 
-/// The results of reads that were submitted together. They are sent when the last read has dropped this.
+/// The results of reads that were submitted together. They are sent when the last read has dropped
+/// this.
 pub(super) struct ReadResults(
     Mutex<Vec<ReadResult>>,
     Option<oneshot::Sender<Vec<ReadResult>>>,
@@ -272,8 +276,8 @@ impl AsRawFd for Ring {
 #[derive(Default)]
 struct Waiting {
     operations: Vec<Operation>,
-    /// The number of holders that will submit the waiting operations soon: the reaper, while it lets notified callers
-    /// run, and callers that are about to start several operations.
+    /// The number of holders that will submit the waiting operations soon: the reaper, while it
+    /// lets notified callers run, and callers that are about to start several operations.
     holders: usize,
     closed: bool,
 }
@@ -283,8 +287,9 @@ impl Ring {
     /// When the kernel lacks io_uring or does not allow it.
     pub(super) fn new(depth: u32) -> io::Result<Self> {
         let entries = (depth + 1).next_power_of_two();
-        // Do not interrupt the submitting thread for completions. They are processed when it next enters the kernel,
-        // which happens all the time, or at the next tick (ADR 0006). Kernels before 5.19 do not support this.
+        // Do not interrupt the submitting thread for completions. They are processed when it next
+        // enters the kernel, which happens all the time, or at the next tick (ADR 0006). Kernels
+        // before 5.19 do not support this.
         let ring = match IoUring::builder().setup_coop_taskrun().build(entries) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => IoUring::new(entries)?,
             ring => ring?,
@@ -301,7 +306,8 @@ impl Ring {
         })
     }
 
-    /// The same ring without registered files and memory. An idle ring would keep them after they were removed or freed.
+    /// The same ring without registered files and memory. An idle ring would keep them after they
+    /// were removed or freed.
     pub(super) fn without_registrations(mut self) -> Self {
         self.kernel.get_mut().registered.register_nothing();
         self
@@ -313,7 +319,8 @@ impl Ring {
         kernel.registered.keep(&kernel.ring, file);
     }
 
-    /// Submits operations, or leaves that to a thread that is submitting now or to a holder that will do so soon.
+    /// Submits operations, or leaves that to a thread that is submitting now or to a holder that
+    /// will do so soon.
     pub(super) fn push(&self, operations: impl IntoIterator<Item = Operation>) -> io::Result<()> {
         {
             let mut waiting = self.waiting.lock();
@@ -329,7 +336,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Submits all waiting operations, unless another thread is doing so. That thread checks again afterwards.
+    /// Submits all waiting operations, unless another thread is doing so. That thread checks again
+    /// afterwards.
     fn submit(&self) {
         while let Some(mut kernel) = self.kernel.try_lock() {
             let submitted = kernel.submit(&self.waiting);
@@ -357,8 +365,8 @@ impl Ring {
         self.waiting.lock().holders += 1;
     }
 
-    /// Submits all waiting operations, even if there are other holders. Otherwise overlapping holders could delay an
-    /// operation forever.
+    /// Submits all waiting operations, even if there are other holders. Otherwise overlapping
+    /// holders could delay an operation forever.
     pub(super) fn release(&self) {
         let left = {
             let mut waiting = self.waiting.lock();
@@ -370,7 +378,8 @@ impl Ring {
         }
     }
 
-    /// Submits operations that were queued while the kernel's lock was held, unless a holder will submit them soon.
+    /// Submits operations that were queued while the kernel's lock was held, unless a holder will
+    /// submit them soon.
     fn submit_remaining(&self) {
         let left = {
             let waiting = self.waiting.lock();
@@ -402,7 +411,8 @@ impl Ring {
         self.with_kernel(|kernel| kernel.registered.release_regions(&kernel.ring));
     }
 
-    /// Runs `work` under the lock. Afterwards, submits operations of callers that found the lock taken.
+    /// Runs `work` under the lock. Afterwards, submits operations of callers that found the lock
+    /// taken.
     fn with_kernel(&self, work: impl FnOnce(&mut Kernel)) {
         work(&mut self.kernel.lock());
         self.submit_remaining();
@@ -431,7 +441,8 @@ impl Ring {
 
 /// Registers the ring's descriptor with the runtime.
 pub(super) fn completions(ring: Arc<Ring>) -> io::Result<AsyncFd<Arc<Ring>>> {
-    // SAFETY: the descriptor is open and does not change as long as the ring exists, and the ring is held here.
+    // SAFETY: the descriptor is open and does not change as long as the ring exists, and the ring
+    // is held here.
     let registered = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
     Ok(registered?)
 }
@@ -493,7 +504,8 @@ struct Kernel {
     ring: IoUring,
     registered: Registered,
     in_flight: InFlight,
-    /// A buffer that is swapped with the vector of waiting operations, so that neither needs a new allocation.
+    /// A buffer that is swapped with the vector of waiting operations, so that neither needs a new
+    /// allocation.
     spare: Vec<Operation>,
 }
 
@@ -541,8 +553,8 @@ impl Kernel {
     }
 
     fn push(&mut self, entry: &squeue::Entry) -> io::Result<()> {
-        // SAFETY: `in_flight` owns the memory and the file of the entry until its completion has been handled. If the
-        // ring ends before that, they are leaked.
+        // SAFETY: `in_flight` owns the memory and the file of the entry until its completion has
+        // been handled. If the ring ends before that, they are leaked.
         let pushed = unsafe { self.ring.submission().push(entry) };
         // The ring has more entries than there can be operations.
         pushed.map_err(|_| io::Error::other("the submission queue is full"))
@@ -551,7 +563,8 @@ impl Kernel {
     /// Handles at most `limit` completions. Returns their number.
     fn reap(&mut self, limit: usize) -> (usize, io::Result<()>) {
         let mut reaped = 0;
-        // Do not keep a view of the ring: handling a completion may submit the rest of its operation.
+        // Do not keep a view of the ring: handling a completion may submit the rest of its
+        // operation.
         while reaped < limit {
             let Some(entry) = self.ring.completion().next() else {
                 break;
@@ -573,7 +586,8 @@ impl Kernel {
         };
         let outcome = match usize::try_from(result) {
             Ok(transferred) => operation.advance(transferred),
-            // Any other error may be the only report of a failed write-back, so the operation is never retried (E10).
+            // Any other error may be the only report of a failed write-back, so the operation is
+            // never retried (E10).
             Err(_) => match io::Error::from_raw_os_error(-result) {
                 error if error.kind() == io::ErrorKind::Interrupted => Ok(false),
                 error => Err(error),
@@ -587,7 +601,8 @@ impl Kernel {
             self.in_flight.free.push(index);
             let (file, region) = (operation.file_slot, operation.region_slot);
             operation.finish(outcome.map(|_| ()));
-            // The operation must release its file first, so that the last use of a removed file is detected.
+            // The operation must release its file first, so that the last use of a removed file is
+            // detected.
             self.registered.done(&self.ring, file, region);
         }
         Ok(())

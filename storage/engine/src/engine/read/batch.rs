@@ -22,7 +22,8 @@ use crate::{
 pub enum Verify {
     /// All.
     All,
-    /// Only blocks of which a part is wanted. The caller compares the rest with the checksum that they should have (protocol ZC4).
+    /// Only blocks of which a part is wanted. The caller compares the rest with the checksum that
+    /// they should have (protocol ZC4).
     PartialBlocks,
 }
 
@@ -60,9 +61,11 @@ impl PlannedRead {
         self.range.end - self.range.start
     }
 
-    /// Lets the device write the bytes into memory of a client, if they are whole blocks. `lend` gets the number of bytes.
+    /// Lets the device write the bytes into memory of a client, if they are whole blocks. `lend`
+    /// gets the number of bytes.
     ///
-    /// The client can change them at any time, so only the client can verify them. Returns whether that is done.
+    /// The client can change them at any time, so only the client can verify them. Returns whether
+    /// that is done.
     pub fn lend(&mut self, lend: impl FnOnce(usize) -> Option<ForeignBuf>) -> bool {
         if self.range.start.is_multiple_of(BLOCK_BYTES)
             && self.range.end.is_multiple_of(BLOCK_BYTES)
@@ -116,8 +119,8 @@ impl PlannedRead {
 }
 
 impl Engine {
-    /// Finds up to `length` bytes of the committed version of a chunk. `None` if they do not exist, if some of them are in the log, or if
-    /// their checksums are not in memory.
+    /// Finds up to `length` bytes of the committed version of a chunk. `None` if they do not exist,
+    /// if some of them are in the log, or if their checksums are not in memory.
     pub fn plan_read(&self, key: ChunkKey, offset: u32, length: u32) -> Option<PlannedRead> {
         self.inner.health.check().ok()?;
         let version = self
@@ -145,8 +148,8 @@ impl Engine {
         (!read.range.is_empty() && is_in_slot && has_sums).then_some(read)
     }
 
-    /// Performs reads, and calls `done` for each in their order. It gets `None` for a read that cannot use the memory of the client.
-    /// The errors are `ChunkCorrupt` and `ReadFailed`.
+    /// Performs reads, and calls `done` for each in their order. It gets `None` for a read that
+    /// cannot use the memory of the client. The errors are `ChunkCorrupt` and `ReadFailed`.
     pub async fn read_planned(
         &self,
         mut reads: Vec<PlannedRead>,
@@ -192,8 +195,8 @@ impl Engine {
     }
 }
 
-/// Whether a direct read failed because of the memory or because the device does not offer it, and not because of the
-/// disk.
+/// Whether a direct read failed because of the memory or because the device does not offer it, and
+/// not because of the disk.
 fn is_of_memory(error: &io::Error) -> bool {
     let kinds = [io::ErrorKind::Unsupported, io::ErrorKind::OutOfMemory];
     kinds.contains(&error.kind()) || error.raw_os_error() == Some(libc::EFAULT)

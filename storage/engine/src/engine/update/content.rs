@@ -1,8 +1,9 @@
-//! Writes the bytes of a new version to their location: the log, the space after the committed bytes, or a new slot.
+//! Writes the bytes of a new version to their location: the log, the space after the committed
+//! bytes, or a new slot.
 //!
-//! Every write starts at the start of a block and is padded with zeros to the end of a block. A slot is written
-//! strictly from start to end (`Slot::claim`). Old bytes that are kept are verified when they are read, and unchanged
-//! blocks keep their checksums.
+//! Every write starts at the start of a block and is padded with zeros to the end of a block. A
+//! slot is written strictly from start to end (`Slot::claim`). Old bytes that are kept are verified
+//! when they are read, and unchanged blocks keep their checksums.
 
 use std::{ops::Range, sync::Arc};
 
@@ -32,8 +33,9 @@ use crate::{
     stored::{StoredPosition, checksums_to},
 };
 
-/// The number of blocks that updates may build in memory at the same time: 256 MiB, four of the largest chunks. Without
-/// this limit, small requests such as many `Extend`s could make a node allocate gigabytes.
+/// The number of blocks that updates may build in memory at the same time: 256 MiB, four of the
+/// largest chunks. Without this limit, small requests such as many `Extend`s could make a node
+/// allocate gigabytes.
 pub(in crate::engine) const BUILD_BLOCKS_MAX: usize = (256 << 20) / BLOCK_BYTES as usize;
 
 /// The content of a new version that is not durable yet.
@@ -165,7 +167,8 @@ impl Inner {
         Ok(patched(base, shape.length, keep, &[patch], payload))
     }
 
-    /// Builds the changed blocks: the payload, zeros, and the kept bytes of blocks that change only partly.
+    /// Builds the changed blocks: the payload, zeros, and the kept bytes of blocks that change only
+    /// partly.
     async fn changed_blocks(
         &self,
         request: &UpdateRequest,
@@ -212,8 +215,8 @@ impl Inner {
         Ok(buf.freeze())
     }
 
-    /// Writes new bytes after the old ones in their slot, starting at block `from`, which has been claimed. If the last
-    /// old block is partial, its new content goes into the log.
+    /// Writes new bytes after the old ones in their slot, starting at block `from`, which has been
+    /// claimed. If the last old block is partial, its new content goes into the log.
     async fn append(
         &self,
         request: &UpdateRequest,
@@ -288,7 +291,8 @@ impl Inner {
         let position = StoredPosition::of(slot.position());
         let sums = checksums_to(&image.sums);
         if round_up(shape.length) <= self.small_update_bytes {
-            // Write only to the log now, which needs one sync instead of two. The bytes are folded into the slot later.
+            // Write only to the log now, which needs one sync instead of two. The bytes are folded
+            // into the slot later.
             let bytes = self.concatenate(image.buffers);
             let data = LogData::new(request.key, bytes.clone());
             let detail = Blocks::in_slot(Vec::new()).patched(0, &[logged(0, image.sums, &data, 0)]);
@@ -314,8 +318,8 @@ impl Inner {
         })
     }
 
-    /// Waits for a permit to build this many bytes in memory. It is held only while reading from and writing to the
-    /// device, so every waiting update gets its permit eventually.
+    /// Waits for a permit to build this many bytes in memory. It is held only while reading from
+    /// and writing to the device, so every waiting update gets its permit eventually.
     async fn build_permits(&self, bytes: u32) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed. If it were, the limit would not apply.
         self.build_permits
@@ -350,8 +354,8 @@ impl Inner {
         written.map_err(|error| self.slots.failed(class, "write a chunk", &error))
     }
 
-    /// Prepares a payload that starts at the start of a block. It is written without a copy; only a partial last block
-    /// is copied.
+    /// Prepares a payload that starts at the start of a block. It is written without a copy; only a
+    /// partial last block is copied.
     fn payload_image(
         &self,
         request: &UpdateRequest,
@@ -524,7 +528,8 @@ fn length_of_blocks(sums: &[Checksum]) -> u32 {
     u32::try_from(sums.len()).expect("the length was checked against the maximum chunk size")
 }
 
-/// Copies the part of the payload that falls into `buf`. The buffer starts at byte `from` of the content.
+/// Copies the part of the payload that falls into `buf`. The buffer starts at byte `from` of the
+/// content.
 fn place_payload(buf: &mut [u8], from: u32, request: &UpdateRequest, shape: &Shape) {
     if let (Some(range), Some(payload)) = (&shape.payload, &request.payload) {
         let end = from.saturating_add(length_of(buf));

@@ -1,5 +1,5 @@
-//! Decides where the bytes of a new version are written. Pure, except that it claims the space after the committed
-//! bytes.
+//! Decides where the bytes of a new version are written. Pure, except that it claims the space
+//! after the committed bytes.
 //!
 //! | change | location of the new bytes |
 //! | --- | --- |
@@ -81,7 +81,8 @@ impl Plan {
     }
 }
 
-/// The blocks that an update without truncation changes: those of the payload, and those of zeros before it.
+/// The blocks that an update without truncation changes: those of the payload, and those of zeros
+/// before it.
 fn changed_blocks(shape: &Shape, old_length: u32) -> Range<u32> {
     let (start, end) = match &shape.payload {
         Some(payload) => (payload.start.min(old_length), payload.end),
@@ -90,8 +91,8 @@ fn changed_blocks(shape: &Shape, old_length: u32) -> Range<u32> {
     start / BLOCK_BYTES..block_count(end)
 }
 
-/// The old blocks that contain kept bytes when the content is copied: those before the payload and those after it. The
-/// second range does not overlap the first.
+/// The old blocks that contain kept bytes when the content is copied: those before the payload and
+/// those after it. The second range does not overlap the first.
 pub(super) fn kept_blocks(shape: &Shape) -> [Range<u32>; 2] {
     let end = block_count(shape.kept);
     let Some(payload) = &shape.payload else {

@@ -1,5 +1,5 @@
-//! The composition of the content after an update: the start of the old bytes, a payload over or after them, and zeros
-//! elsewhere. Pure.
+//! The composition of the content after an update: the start of the old bytes, a payload over or
+//! after them, and zeros elsewhere. Pure.
 
 use std::ops::Range;
 
@@ -68,7 +68,8 @@ impl Shape {
         Ok(shape)
     }
 
-    /// The payload with its checksums, if they are known and the payload covers exactly these blocks.
+    /// The payload with its checksums, if they are known and the payload covers exactly these
+    /// blocks.
     pub(super) fn hashed_at(&self, blocks: &Range<u32>) -> Option<&Hashed> {
         let bytes = blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES;
         let hashed = self.hashed.as_ref();

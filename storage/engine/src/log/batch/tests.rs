@@ -76,7 +76,8 @@ fn sealed(entries: &[LogEntry], payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format version.
+/// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format
+/// version.
 #[test]
 fn the_bytes_of_a_batch() {
     let bytes = sealed(&[update(), commit()], &[7; BLOCK]);

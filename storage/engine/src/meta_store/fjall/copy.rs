@@ -1,8 +1,8 @@
 //! Copies a store to a temporary directory without copying most of its data.
 //!
-//! fjall writes each table once, under a number that is never reused, and later only removes it. So tables are replaced
-//! by symbolic links: reading a link reads the original, and removing it removes only the link. All other files are
-//! small and are copied.
+//! fjall writes each table once, under a number that is never reused, and later only removes it. So
+//! tables are replaced by symbolic links: reading a link reads the original, and removing it
+//! removes only the link. All other files are small and are copied.
 
 use std::{
     fs, io,
@@ -62,7 +62,8 @@ fn copy_dir(from: &Path, to: &Path, link: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Every file below a directory with its content and change time, to verify that nothing has changed.
+/// Every file below a directory with its content and change time, to verify that nothing has
+/// changed.
 #[cfg(test)]
 pub(super) fn fingerprint(dir: &Path) -> Vec<(PathBuf, i64, i64, Vec<u8>)> {
     use std::os::unix::fs::MetadataExt as _;

@@ -1,6 +1,7 @@
 //! Applies the entries of the log, in order, to the records of the store.
 //!
-//! Each entry has the same effect here as the original change had in memory. Both use `Blocks::patched`.
+//! Each entry has the same effect here as the original change had in memory. Both use
+//! `Blocks::patched`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
 //! What a program notes about its file, in a local file that survives the program.
 //!
-//! For each block, the notes tell which write started last, and which one was completed last. If these differ, the
-//! result of the last write is unknown: the program or the mount has died, and the write has changed the block or not.
-//! It may even change the block later (protocol W14), so the program never writes such a block again. Then each block
-//! has one of two contents.
+//! For each block, the notes tell which write started last, and which one was completed last. If
+//! these differ, the result of the last write is unknown: the program or the mount has died, and
+//! the write has changed the block or not. It may even change the block later (protocol W14), so
+//! the program never writes such a block again. Then each block has one of two contents.
 
 use std::{
     collections::BTreeSet,
@@ -20,8 +20,9 @@ pub(super) const BLOCKS: usize = 512;
 /// Each part of a block has 16 bytes.
 const PARTS: u32 = 256;
 
-// The positions of the notes. Before these, there are two numbers for each block: first for all blocks the round of the
-// write that started last, and then for all blocks the round of the write that was completed last.
+// The positions of the notes. Before these, there are two numbers for each block: first for all
+// blocks the round of the write that started last, and then for all blocks the round of the write
+// that was completed last.
 const FILE: usize = 2 * BLOCKS;
 const IS_CONNECTED: usize = FILE + 1;
 const ROUND: usize = IS_CONNECTED + 1;
@@ -33,7 +34,8 @@ pub(super) struct Notes {
     values: Vec<u32>,
 }
 
-/// The content of blocks that were written in a round. Each part of a block tells where and when it was written.
+/// The content of blocks that were written in a round. Each part of a block tells where and when it
+/// was written.
 pub(super) fn content(file: u32, blocks: Range<usize>, round: u32) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(blocks.len() * BLOCK);
     for block in blocks {
@@ -102,8 +104,8 @@ impl Notes {
         self.values[blocks.clone()] == self.values[completed]
     }
 
-    /// Whether the program uses a mount. It notes this before its first I/O, and again after it has seen that the mount
-    /// has ended.
+    /// Whether the program uses a mount. It notes this before its first I/O, and again after it has
+    /// seen that the mount has ended.
     pub(super) fn is_connected(&self) -> bool {
         self.values[IS_CONNECTED] != 0
     }
@@ -121,7 +123,8 @@ impl Notes {
         self.set(ROUND..COUNT, round);
     }
 
-    /// Panics unless the blocks from `first` on can have this content. It was read through `reader`.
+    /// Panics unless the blocks from `first` on can have this content. It was read through
+    /// `reader`.
     pub(super) fn check(&self, reader: &str, first: usize, bytes: &[u8]) {
         let file = self.file();
         for (block, found) in (first..).zip(bytes.chunks(BLOCK)) {

@@ -1,5 +1,5 @@
-//! A program that reads and writes its file through rings until it is killed. If the mount ends, the program waits for
-//! the next one.
+//! A program that reads and writes its file through rings until it is killed. If the mount ends,
+//! the program waits for the next one.
 
 use std::{
     collections::BTreeMap,
@@ -178,7 +178,8 @@ impl Connection {
                 reads.insert(self.prepare(&program.reads, &part)?, part);
             }
         }
-        // The reads start before this waits for the writes. If the mount has ended, the results say so.
+        // The reads start before this waits for the writes. If the mount has ended, the results say
+        // so.
         let _started = program.reads.submit().is_ok();
         let written = successes(&program.writes, writes);
         for part in &written {
@@ -234,7 +235,8 @@ impl Connection {
     }
 }
 
-/// Waits for all I/Os of a ring, and returns those that have succeeded. They may fail only because the mount has ended.
+/// Waits for all I/Os of a ring, and returns those that have succeeded. They may fail only because
+/// the mount has ended.
 fn successes(ring: &Ring, mut parts: BTreeMap<u32, Part>) -> Vec<Part> {
     let (count, mut done) = (parts.len(), Vec::new());
     if count > 0 {

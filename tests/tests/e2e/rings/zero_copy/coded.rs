@@ -1,4 +1,5 @@
-//! Large reads of coded files use the memory of the program like those of replicated ones (protocol EC6).
+//! Large reads of coded files use the memory of the program like those of replicated ones
+//! (protocol EC6).
 
 use std::{
     fs::{self, File},
@@ -12,8 +13,9 @@ use tests::{cluster::Cluster, metrics, process, wait};
 use super::{MIB, Memories, content, damage, of_mount, two_replicas_on};
 use crate::e2e::erasure_coding::{convert, create_groups};
 
-/// Codes files in `cold` whose shards are as large as a chunk, smaller, as small as possible, and cut off before their zeros. The
-/// first one is changed afterwards. Reads them in ranges that a replicated file would not copy.
+/// Codes files in `cold` whose shards are as large as a chunk, smaller, as small as possible, and
+/// cut off before their zeros. The first one is changed afterwards. Reads them in ranges that a
+/// replicated file would not copy.
 fn expect_no_copy_of_shards(cluster: &Cluster, memories: &Memories) {
     create_groups(cluster, "2+1");
     let top = cluster.mount().join("cold");
@@ -43,7 +45,8 @@ fn expect_no_copy_of_shards(cluster: &Cluster, memories: &Memories) {
             .into_iter()
             .flat_map(|it| [(it, 0), (it, bytes.len().min(MIB) / 2 - 7)])
         {
-            // What is hedged arrives in a buffer. How often that happens depends on the load of the machine.
+            // What is hedged arrives in a buffer. How often that happens depends on the load of the
+            // machine.
             wait::until("a read without a copy", Duration::from_secs(30), || {
                 let before = of_mount(cluster, "ring_copied_bytes_total");
                 assert!(
@@ -101,7 +104,8 @@ fn expect_no_damaged_shard(cluster: &Cluster, memories: &Memories) {
     assert!(repaired >= 2.0);
 }
 
-/// ZC5. The shards of a suspended node are decoded. It answers when it continues, after the program has used its memory again.
+/// ZC5. The shards of a suspended node are decoded. It answers when it continues, after the program
+/// has used its memory again.
 fn expect_no_late_shard(cluster: &Cluster, memories: &Memories) {
     const LENGTH: usize = 8 * MIB;
     let (path, bytes) = (

@@ -77,8 +77,8 @@ fn in_order(start: u64, end: u64, length: u64) -> Vec<Range<u64>> {
     reads.collect()
 }
 
-/// What Linux 6.18 sends for `memcpy` of a mapped range, with 4 MiB of read-ahead: the copy runs backwards, and each
-/// page fault reads the page and 2 MiB before it.
+/// What Linux 6.18 sends for `memcpy` of a mapped range, with 4 MiB of read-ahead: the copy runs
+/// backwards, and each page fault reads the page and 2 MiB before it.
 fn mapped_backwards(start: u64, end: u64) -> Vec<Range<u64>> {
     let mut reads = in_order(end - 4 * MIB, end, MIB);
     let mut at = end - 4 * MIB;

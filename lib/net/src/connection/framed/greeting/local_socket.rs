@@ -1,15 +1,18 @@
-//! How both sides of a connection within a host change from TCP to a Unix socket, over which the client passes the memory
-//! of its buffers (`transport::shm`).
+//! How both sides of a connection within a host change from TCP to a Unix socket, over which the
+//! client passes the memory of its buffers (`transport::shm`).
 //!
 //! 1. The Hello of the client names the socket and a secret.
-//! 2. The server connects to the socket, if the client belongs to the same user, and sends its Hello there, with half of the
-//!    secret. The client knows by this that it has met the server, and not another process that found the socket.
-//! 3. The client passes its memory, and sends the other half. Otherwise a process that has taken over the name of the socket would get the
-//!    rights of the client. The server checks both and confirms with one byte.
+//! 2. The server connects to the socket, if the client belongs to the same user, and sends its
+//!    Hello there, with half of the secret. The client knows by this that it has met the server,
+//!    and not another process that found the socket.
+//! 3. The client passes its memory, and sends the other half. Otherwise a process that has taken
+//!    over the name of the socket would get the rights of the client. The server checks both and
+//!    confirms with one byte.
 //! 4. Both use the Unix socket from now on, and close the one of TCP.
 //!
-//! So the address alone decides which server a client reaches. If the server cannot reach the socket, for example
-//! because it is in another network namespace, it answers on TCP, and the connection stays there.
+//! So the address alone decides which server a client reaches. If the server cannot reach the
+//! socket, for example because it is in another network namespace, it answers on TCP, and the
+//! connection stays there.
 
 use std::{io, os::fd::AsFd, sync::Arc, time::Duration};
 
@@ -27,7 +30,8 @@ use crate::{
     },
 };
 
-/// How long a client waits for a server that has connected to its Unix socket. Both are on one host.
+/// How long a client waits for a server that has connected to its Unix socket. Both are on one
+/// host.
 const MEETING_PERIOD: Duration = Duration::from_millis(500);
 
 /// The byte with which a server confirms that it uses the memory of a client.
@@ -52,7 +56,8 @@ pub(super) async fn greet_server(
     };
     write_all(&*begun.socket, &hello_frame(&hello)).await?;
     tokio::select! {
-        // The server keeps the TCP connection open until the end of the meeting, so its end is not seen first.
+        // The server keeps the TCP connection open until the end of the meeting, so its end is not
+        // seen first.
         biased;
         stream = listener.accept() => {
             let meeting = async { meet_server(context, stream?, listener.meeting, memory).await };
@@ -75,7 +80,8 @@ fn open_listener(context: &Context) -> Option<shm::Listener> {
     opened.inspect_err(failed).ok()
 }
 
-/// Passes the memory to the server, after checking that the process at the Unix socket is the server.
+/// Passes the memory to the server, after checking that the process at the Unix socket is the
+/// server.
 async fn meet_server(
     context: &Context,
     stream: UnixStream,

@@ -1,14 +1,15 @@
 //! How both sides of a connection change from TCP to RDMA.
 //!
 //! 1. The client makes a queue pair, and sends its address in its Hello.
-//! 2. The server makes one as well, connects it to that of the client, and answers with its address.
-//! 3. The client connects its queue pair and sends a message with it, which the server returns. The message fills the
-//!    longest packet. So both know that the network transports such packets.
-//! 4. All frames travel over the queue pairs from now on. The TCP connection stays open, because its end tells each side
-//!    that the other one is gone.
+//! 2. The server makes one as well, connects it to that of the client, and answers with its
+//!    address.
+//! 3. The client connects its queue pair and sends a message with it, which the server returns. The
+//!    message fills the longest packet. So both know that the network transports such packets.
+//! 4. All frames travel over the queue pairs from now on. The TCP connection stays open, because
+//!    its end tells each side that the other one is gone.
 //!
-//! A server that does not use RDMA answers with a Hello without an address, and the connection stays on TCP. If
-//! anything fails later, the client connects once more and offers nothing.
+//! A server that does not use RDMA answers with a Hello without an address, and the connection
+//! stays on TCP. If anything fails later, the client connects once more and offers nothing.
 
 use std::sync::Arc;
 
@@ -118,7 +119,8 @@ async fn first_message(reader: &mut FrameReader) -> Result<(), CloseReason> {
     Ok(())
 }
 
-/// Starts the task of a queue pair. It holds the TCP connection, and ends when the peer closes that.
+/// Starts the task of a queue pair. It holds the TCP connection, and ends when the peer closes
+/// that.
 fn start(
     context: &Context,
     rdma: &Arc<RdmaSocket>,
@@ -126,7 +128,8 @@ fn start(
 ) -> (FrameReader, Box<dyn WriteHalf>) {
     let (mut reading, socket) = (begun.reader.into_socket(), begun.socket);
     let peer_gone = async move {
-        // The peer sends nothing more, so this returns at the end of the connection, or with an error.
+        // The peer sends nothing more, so this returns at the end of the connection, or with an
+        // error.
         let _ended = reading.read(&mut [0]).await.is_ok();
         drop(socket);
     };

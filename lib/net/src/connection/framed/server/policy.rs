@@ -1,8 +1,10 @@
-//! What a server does with its connections when the policy of the cluster changes (protocol section 15).
+//! What a server does with its connections when the policy of the cluster changes (protocol section
+//! 15).
 //!
-//! A connection never changes how it transports data. If a new one would differ, the server retires the old one: the client
-//! gets a Goodbye and connects again before its next request, and the requests under way are answered. Only when the
-//! cluster becomes protected, the connections of clients without a listed key are closed at once.
+//! A connection never changes how it transports data. If a new one would differ, the server retires
+//! the old one: the client gets a Goodbye and connects again before its next request, and the
+//! requests under way are answered. Only when the cluster becomes protected, the connections of
+//! clients without a listed key are closed at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,8 +36,8 @@ impl FrameServer {
         }
     }
 
-    /// Applies the policy to a connection that has just begun, because it may have changed during the greeting. Returns
-    /// whether its requests may be read.
+    /// Applies the policy to a connection that has just begun, because it may have changed during
+    /// the greeting. Returns whether its requests may be read.
     pub(super) fn check_policy(self: &Arc<Self>, peer: &Peer) -> bool {
         let Some(protection) = &self.context.protection else {
             return true;

@@ -1,5 +1,5 @@
-//! Peers that send frames which Penstock never sends. Calls to them end by their deadlines, and servers keep serving
-//! others.
+//! Peers that send frames which Penstock never sends. Calls to them end by their deadlines, and
+//! servers keep serving others.
 //!
 //! These tests run on one thread, so that they see every panic.
 
@@ -16,7 +16,8 @@ const ROUNDS: u64 = 250;
 const LIMIT: Duration = Duration::from_millis(200);
 /// The delay that a slow machine may add.
 const SLACK: Duration = Duration::from_secs(3);
-/// The most that memory may grow. It would grow by gigabytes if the announced lengths were believed.
+/// The most that memory may grow. It would grow by gigabytes if the announced lengths were
+/// believed.
 const GROWTH_MAX: u64 = 256 << 20;
 /// Bytes of the buffer that a caller offers.
 const ROOM: usize = 4096;
@@ -31,8 +32,8 @@ fn config() -> NetConfig {
     }
 }
 
-/// A frame that is nearly valid: the right kinds, ids near those in use, lengths at the edges of their ranges, correct
-/// checksums.
+/// A frame that is nearly valid: the right kinds, ids near those in use, lengths at the edges of
+/// their ranges, correct checksums.
 fn frame_of(hostile: &Hostile, kinds: &[Kind]) -> Vec<u8> {
     let edges = [
         0,

@@ -142,8 +142,8 @@ async fn small_calls_do_not_wait_behind_large_payload() {
     assert!(answered > 10, "{answered} small calls meanwhile");
 }
 
-/// Calls a peer that sends a Hello on the first connection and nothing after that. Each call is given up after 100 ms.
-/// Returns the results.
+/// Calls a peer that sends a Hello on the first connection and nothing after that. Each call is
+/// given up after 100 ms. Returns the results.
 async fn ask_a_deaf_peer(deadlines: Deadlines) -> Vec<StatusCode> {
     let config = NetConfig {
         connect_ms_max: 200,

@@ -118,7 +118,8 @@ async fn queued_frames_share_a_write() {
     start_writer_task(&link);
     expect(&mut other, 0, 0).await;
     link.env.sleep(Duration::from_millis(50)).await;
-    // The first frame has arrived, but its write has not ended, because it is also the write of the others.
+    // The first frame has arrived, but its write has not ended, because it is also the write of the
+    // others.
     assert!(first.try_recv().is_err());
     for number in 1..FRAMES {
         expect(&mut other, number, LENGTH).await;

@@ -1,5 +1,5 @@
-//! Shared memory: clients that pass or name the wrong memory, processes that are not the server, and calls whose
-//! connection or caller has ended.
+//! Shared memory: clients that pass or name the wrong memory, processes that are not the server,
+//! and calls whose connection or caller has ended.
 
 use std::{
     collections::BTreeSet,
@@ -57,7 +57,8 @@ fn offer(meeting: Meeting) -> Vec<u8> {
     })
 }
 
-/// Meets a server at a Unix socket, as a client does before it passes its memory. Also returns the client's half of the secret.
+/// Meets a server at a Unix socket, as a client does before it passes its memory. Also returns the
+/// client's half of the secret.
 async fn meet(env: &Env, address: &str) -> (UnixStream, [u8; 8]) {
     let listener = shm::Listener::open(env).unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();

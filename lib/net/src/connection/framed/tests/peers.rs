@@ -1,4 +1,5 @@
-//! Peers that only use up resources: connections, frames of which they send a half, replies that they do not read.
+//! Peers that only use up resources: connections, frames of which they send a half, replies that
+//! they do not read.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -58,8 +59,8 @@ enum Buffer {
 async fn half_sent_frames_do_not_stop_the_writes_of_others() {
     let fixture = Fixture::new(NetConfig::default());
     let (_server, address) = fixture.serve("127.0.0.1:0").await;
-    // Two of the four large frames could use up the memory, and so could those of the usual size. The last ones fill
-    // the gaps.
+    // Two of the four large frames could use up the memory, and so could those of the usual size.
+    // The last ones fill the gaps.
     let mut held = Vec::new();
     let large = (128 << 20) - 4096;
     for length in [&[large; 4][..], &[2 << 20; 130], &[300 << 10; 10]].concat() {
