@@ -16,6 +16,7 @@ use std::{
 use common::{
     env::Instant,
     shutdown::ShutdownSignal,
+    sync::Mutex,
     worker::{Next, Worker},
 };
 use futures::StreamExt as _;
@@ -82,6 +83,8 @@ pub struct Keeper {
     done: u64,
     /// Why the last task has failed that did.
     failure: Option<String>,
+    /// The layers that this round converts, each with the file whose task does it.
+    converting: Mutex<BTreeMap<InodeId, InodeId>>,
 }
 
 /// When a task is due again, in nanoseconds since 1970. `None` if it is done.
@@ -102,6 +105,7 @@ impl Keeper {
             shutdown,
             done: 0,
             failure: None,
+            converting: Mutex::default(),
         }
     }
 
@@ -126,6 +130,7 @@ impl Keeper {
             .first()
             .map(|(due_ns, _)| Duration::from_nanos(due_ns.saturating_sub(now_ns)));
         due.retain(|(due_ns, _)| *due_ns <= now_ns);
+        self.converting.lock().clear();
         // A task that is there twice would conflict with itself.
         let mut times = BTreeMap::<Task, Vec<u64>>::new();
         due.into_iter()

@@ -252,7 +252,8 @@ fn snapshots_and_clones_keep_no_replicas_and_files_can_be_turned_back() {
     let cluster = impatient(&["--storage", "3", "--replicas", "2"]);
     create_groups(&cluster, "2+1");
     let script = "mkdir cold; head -c 4M /dev/urandom > cold/file; sha256sum < cold/file > sum
-        penstock snapshot create cold old; cmp cold/file cold/.snapshots/old/file; penstock clone cold/file cold/clone";
+        penstock snapshot create cold old; cmp cold/file cold/.snapshots/old/file; penstock clone cold/file cold/clone
+        for number in 1 2 3 4 5 6; do penstock clone cold/file cold/clone-$number; done";
     shell(&cluster.mount(), script);
     convert(&cluster, "cold", 2);
     // Two stripes, and the sum.

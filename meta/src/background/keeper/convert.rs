@@ -112,6 +112,9 @@ impl Keeper {
             let Some(plan) = self.plan(&file, &layers, table).await? else {
                 break;
             };
+            if !self.reserve(id, &layers[plan.range.clone()]) {
+                return Ok(Some(self.now_ns()));
+            }
             match self.rewrite(&file, &layers, plan).await {
                 // The file needs space in both forms for a while. The manager warns of full disks.
                 Err(MetaError::Remote(status)) if status.code == StatusCode::NoSpace => break,
@@ -119,6 +122,19 @@ impl Keeper {
             }
         }
         Ok(None)
+    }
+
+    /// Reserves layers for a file until the end of the round, unless another file has one of them.
+    /// Two clones that are converted at once would each give their new layer to the other one, and
+    /// take twice the space from then on.
+    fn reserve(&self, file: InodeId, run: &[Measured]) -> bool {
+        let mut converting = self.converting.lock();
+        let is_free = |it: &Measured| converting.get(&it.layer.id).is_none_or(|by| *by == file);
+        let are_free = run.iter().all(is_free);
+        if are_free {
+            converting.extend(run.iter().map(|it| (it.layer.id, file)));
+        }
+        are_free
     }
 
     /// The plan for a file that is coded, and stays so unless its fileset says otherwise.
