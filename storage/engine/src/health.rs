@@ -10,7 +10,30 @@ pub(crate) struct Health {
     reason: OnceLock<String>,
 }
 
+/// Takes the disk out of service if a panic drops it.
+pub(crate) struct FailOnPanic<'a> {
+    health: &'a Health,
+    reason: &'static str,
+}
+
+impl Drop for FailOnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            // The returned error is meant for callers, and there is none here.
+            let _error = self.health.fail(self.reason.to_owned());
+        }
+    }
+}
+
 impl Health {
+    /// Guards a task for which no caller may be waiting when it panics.
+    pub(crate) fn fail_on_panic(&self, reason: &'static str) -> FailOnPanic<'_> {
+        FailOnPanic {
+            health: self,
+            reason,
+        }
+    }
+
     /// Takes the disk out of service. The first reason is kept.
     pub(crate) fn fail(&self, reason: String) -> EngineError {
         if self.reason.get().is_none() {
@@ -37,5 +60,22 @@ impl Health {
                 reason: reason.clone(),
             }),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guard_fails_the_disk_only_in_a_panic() {
+        let health = Health::default();
+        drop(health.fail_on_panic("first"));
+        let ended = std::panic::catch_unwind(|| {
+            let _guard = health.fail_on_panic("second");
+            panic!("a planted bug");
+        });
+        assert!(ended.is_err());
+        assert_eq!(health.failure().as_deref(), Some("second"));
     }
 }

@@ -48,9 +48,9 @@ impl Maintenance {
         let stopping = Arc::new(AtomicBool::new(false));
         let wake = inner.wake.clone();
         let env = inner.env.clone();
-        let guard = FailOnPanic(inner.health.clone());
+        let health = inner.health.clone();
         let engine = Arc::downgrade(inner);
-        let work = run(env, engine, guard, wake.clone(), stopping.clone());
+        let work = run(env, engine, health, wake.clone(), stopping.clone());
         let task = inner
             .env
             .spawn("engine-maintenance", panics::contained_task(work));
@@ -128,21 +128,6 @@ impl FoldingPass {
     }
 }
 
-/// Takes the disk out of service when the task panics. Otherwise the disk would appear healthy but
-/// never free any space.
-struct FailOnPanic(Arc<Health>);
-
-impl Drop for FailOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            // The returned error is meant for callers, and there is none here.
-            let _error = self
-                .0
-                .fail("the maintenance task of the disk panicked".to_owned());
-        }
-    }
-}
-
 impl Drop for Maintenance {
     fn drop(&mut self) {
         if let Some(task) = self.task.lock().take() {
@@ -155,10 +140,12 @@ impl Drop for Maintenance {
 async fn run(
     env: Env,
     engine: Weak<Inner>,
-    _guard: FailOnPanic,
+    health: Arc<Health>,
     wake: Arc<tokio::sync::Notify>,
     stopping: Arc<AtomicBool>,
 ) {
+    // Otherwise the disk would appear healthy but never free any space.
+    let _guard = health.fail_on_panic("the maintenance task of the disk panicked");
     let mut pass = FoldingPass::default();
     loop {
         // A notification and a timeout have the same effect.

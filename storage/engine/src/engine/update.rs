@@ -43,6 +43,8 @@ use crate::{
     stored::StoredHead,
 };
 
+const PANICKED: &str = "an update of a chunk panicked";
+
 impl Engine {
     /// Applies an update to the committed content and makes the result durable as the pending
     /// version. Replaces an existing pending version.
@@ -68,8 +70,11 @@ impl Engine {
     ) -> Result<Updated, EngineError> {
         self.inner.health.check()?;
         let inner = self.inner.clone();
-        self.run_to_completion(async move { inner.update(request, hashed).await })
-            .await
+        self.run_to_completion(async move {
+            let _guard = inner.health.fail_on_panic(PANICKED);
+            inner.update(request, hashed).await
+        })
+        .await
     }
 
     /// Copies the committed bytes of a chunk to another slot, as compaction does. Returns false
@@ -81,8 +86,11 @@ impl Engine {
     pub async fn relocate(&self, key: ChunkKey) -> Result<bool, EngineError> {
         self.inner.health.check()?;
         let inner = self.inner.clone();
-        self.run_to_completion(async move { inner.relocate(key).await })
-            .await
+        self.run_to_completion(async move {
+            let _guard = inner.health.fail_on_panic(PANICKED);
+            inner.relocate(key).await
+        })
+        .await
     }
 
     /// Runs work on slots in its own task, which continues even if the caller is cancelled.
@@ -96,10 +104,7 @@ impl Engine {
             .env
             .spawn("engine-update", panics::contained_task(work));
         let result = task.join().await;
-        result.unwrap_or_else(|| {
-            let reason = "an update of a chunk panicked".to_owned();
-            Err(self.inner.health.fail(reason))
-        })
+        result.unwrap_or_else(|| Err(self.inner.health.fail(PANICKED.to_owned())))
     }
 
     /// Commits the pending version under this chain version. Succeeds when it is already committed.
