@@ -45,7 +45,7 @@ use types::{
 };
 
 use self::{
-    attempts::{Attempt, keep_result},
+    call::{Attempt, keep_result},
     freezer::Freezer,
     inode_ids::InodeIds,
     lock_waits::LockWaits,

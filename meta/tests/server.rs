@@ -13,6 +13,7 @@ use common::{backoff::Backoff, buf::BufPool, env::Env, shutdown::Shutdown, sync:
 use meta::{MetaConfig, Role as _, Running};
 use net::{Endpoint, NetConfig, Router, Transports};
 use types::{
+    claim::ClaimReply,
     envelope::RequestFields,
     id::{ClientId, ClusterId, DiskIndex, NamespaceId, NodeId, RequestId},
     node::NodeKind,
@@ -23,8 +24,8 @@ use types::{
             Create, Lookup, Mkdir, MkdirRequest, ReadDir, ReadDirRequest, StatFs, Sync, SyncRequest,
         },
         mgmtd::{
-            DiskSpace, GetSpace, Heartbeat, HeartbeatReply, ListClientSessions, RecordNamespace,
-            RoutingNews, SendHeartbeat, SpaceReply, TakeVersion, WatchRouting,
+            ClaimNode, DiskSpace, GetSpace, Heartbeat, HeartbeatReply, ListClientSessions,
+            RecordNamespace, RoutingNews, SendHeartbeat, SpaceReply, TakeVersion, WatchRouting,
         },
     },
     status::{Status, StatusCode},
@@ -125,6 +126,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
     let records = recorded.clone();
     let versions = AtomicU64::new(1);
     Router::new()
+        .on::<ClaimNode, _>(|(), _, _| std::future::ready(Ok(ClaimReply::Postponed)))
         .on::<TakeVersion, _>(move |(), (), _| {
             let before = versions.fetch_add(1, Ordering::Relaxed);
             std::future::ready(Ok(RoutingVersion(before + 1)))

@@ -215,7 +215,7 @@ impl World {
             "{joined}{OWN_SETTINGS}upload_after_s = 1\nevict_after_s = {EVICT_AFTER_S}\nbuckets = {{ \"s3://lake\" = {bucket} }}\n"
         );
         fs::write(&config, text).unwrap();
-        let log = File::create(self.cluster.dir().join(format!("logs/mover-{node}.log"))).unwrap();
+        let log = self.cluster.dir().join(format!("logs/mover-{node}.log"));
         // `penstock mover` starts the program beside it.
         assert!(PathBuf::from(env!("CARGO_BIN_EXE_penstock-mover")).exists());
         let mover = Command::new(binary::path())
@@ -223,7 +223,7 @@ impl World {
             .arg("--config")
             .arg(&config)
             .stdin(Stdio::null())
-            .stderr(log)
+            .stderr(File::create(&log).unwrap())
             .spawn()
             .unwrap();
         self.movers.lock().insert(node, mover);
@@ -233,6 +233,10 @@ impl World {
             let found = nodes
                 .iter()
                 .find(|found| found["id"] == node && found["status"] == "alive");
+            // The map shows a killed mover as alive for some seconds, at its old address.
+            let logged = fs::read_to_string(&log).unwrap();
+            let found =
+                found.filter(|found| logged.contains(found["addresses"][0].as_str().unwrap()));
             found.map(drop).ok_or_else(|| format!("{nodes:?}"))
         });
     }

@@ -12,9 +12,8 @@ use std::{
 
 use common::{
     collect::CollectTree as _,
-    env::{Env, Instant, Mistake, Polling},
+    env::{Env, Instant, LineDecision, LineLimit, Mistake, Polling},
     http::Readiness,
-    line_limit::{LineDecision, LineLimit},
     sync::{Mutex, RwLock},
 };
 use discovery::RoutingCache;

@@ -84,7 +84,6 @@ pub use self::{
     cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
     errno::errno,
     locks::{OnConflict, WHOLE_FILE},
-    operation::BegunOperation,
     ops::{
         allocate::Allocation,
         create::{CreateOptions, Created, NewMode},
@@ -101,7 +100,7 @@ pub use self::{
     page_cache::PageCache,
     tables::{
         handles::{Access, HandleId},
-        user_limits::{Needs, Permit, UserPermits},
+        user_limits::{BegunOperation, Needs, Permit, UserPermits},
     },
     takeover::Resumed,
 };

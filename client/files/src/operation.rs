@@ -17,8 +17,6 @@ use common::env::{Env, Instant};
 use discovery::OPERATION_LIMIT;
 use types::status::{Status, StatusCode};
 
-use crate::tables::background::Counted;
-
 tokio::task_local! {
     static OPERATION: Operation;
 }
@@ -28,22 +26,6 @@ tokio::task_local! {
 struct Operation {
     deadline: Option<Instant>,
     origin: Option<Arc<Origin>>,
-}
-
-/// An operation whose time limit runs, and for which `FileSystem::disconnect` waits.
-#[derive(Debug)]
-pub struct BegunOperation {
-    pub(crate) under_way: Counted,
-    pub(crate) deadline: Instant,
-}
-
-impl BegunOperation {
-    /// Runs the work of the operation, and ends it.
-    pub async fn run<F: Future>(self, work: F) -> F::Output {
-        let output = run(self.deadline, work).await;
-        drop(self.under_way);
-        output
-    }
 }
 
 fn current() -> Operation {

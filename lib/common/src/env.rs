@@ -14,6 +14,7 @@
 
 mod first_poll;
 mod io_threads;
+mod line_limit;
 mod mistake;
 mod polling;
 
@@ -39,10 +40,11 @@ pub use tokio::time::Instant;
 
 pub use self::{
     io_threads::{IoThreads, PerThread},
+    line_limit::{LineDecision, LineLimit},
     mistake::Mistake,
     polling::Polling,
 };
-use crate::{counts::Count, line_limit::LineLimit, sync::Mutex};
+use crate::{counts::Count, sync::Mutex};
 
 /// Nanoseconds since 1970-01-01 UTC. For display, never for decisions between processes.
 #[derive(

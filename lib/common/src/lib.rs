@@ -13,7 +13,6 @@ pub mod descriptors;
 pub mod env;
 pub mod health;
 pub mod http;
-pub mod line_limit;
 pub mod logging;
 pub mod metrics;
 pub mod panics;

@@ -59,7 +59,7 @@ const OTHERS_AT_ONCE: usize = 16;
 /// How many transactions one round spends on emptying a directory. The files that were in it, and
 /// other garbage, have to be collected as well.
 const TREE_STEPS: usize = 8;
-/// The most entries in one round. A round starts with a sync of the store.
+/// The most entries in one round.
 const ROUND_MAX: usize = 256;
 /// How many entries are read in one transaction.
 const PAGE: usize = 256;

@@ -5,9 +5,9 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use common::{env::Instant, sync::Mutex, trace};
+use common::{env::Instant, trace};
 use futures::future::BoxFuture;
-use kv::{ReadMode, Transaction, transact};
+use kv::{ReadMode, transact};
 use types::{
     id::{ClientId, InodeId},
     rpc::Caller,
@@ -16,7 +16,7 @@ use types::{
 
 use super::{
     Namespace, Ran,
-    call::{Call, Typed},
+    call::{Attempt, Call, Typed},
     leasing::NewWriteLease,
 };
 use crate::{
@@ -25,27 +25,6 @@ use crate::{
     ops::{self, Context, Operation},
     store,
 };
-
-/// One run of an operation in a transaction. It keeps the response of the last run.
-pub(super) trait Attempt: Sync {
-    fn run<'a>(
-        &'a self,
-        txn: &'a mut dyn Transaction,
-        ctx: &'a Context<'_>,
-    ) -> BoxFuture<'a, Result<(), MetaError>>;
-}
-
-/// Puts the result of `run` into `slot`, so that an `Attempt` need not name its type.
-pub(super) fn keep_result<'a, T: Send>(
-    run: impl Future<Output = Result<T, MetaError>> + Send + 'a,
-    slot: &'a Mutex<Option<T>>,
-) -> BoxFuture<'a, Result<(), MetaError>> {
-    Box::pin(async move {
-        let result = run.await?;
-        *slot.lock() = Some(result);
-        Ok(())
-    })
-}
 
 impl Namespace {
     pub(super) async fn run_once<M: Operation>(

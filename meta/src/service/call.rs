@@ -14,7 +14,6 @@ use types::{
     rpc::meta::Hold,
 };
 
-use super::attempts::{Attempt, keep_result};
 use crate::{
     error::MetaError,
     leases::{Opened, Reading},
@@ -22,6 +21,27 @@ use crate::{
 };
 
 const HAS_RESPONSE: &str = "only a run with a response is committed";
+
+/// One run of an operation in a transaction. It keeps the response of the last run.
+pub(super) trait Attempt: Sync {
+    fn run<'a>(
+        &'a self,
+        txn: &'a mut dyn Transaction,
+        ctx: &'a Context<'_>,
+    ) -> BoxFuture<'a, Result<(), MetaError>>;
+}
+
+/// Puts the result of `run` into `slot`, so that an `Attempt` need not name its type.
+pub(super) fn keep_result<'a, T: Send>(
+    run: impl Future<Output = Result<T, MetaError>> + Send + 'a,
+    slot: &'a Mutex<Option<T>>,
+) -> BoxFuture<'a, Result<(), MetaError>> {
+    Box::pin(async move {
+        let result = run.await?;
+        *slot.lock() = Some(result);
+        Ok(())
+    })
+}
 
 /// What `Operation` says about a request before it runs.
 pub(super) struct Plan<'a> {

@@ -54,7 +54,7 @@ async fn of_appends_at_one_place_one_wins_also_when_it_is_repeated() {
     }
 }
 
-/// BA7.
+/// Checks protocol BA7.
 #[tokio::test]
 async fn small_updates_are_forwarded_together() {
     let (cluster, end) = (Cluster::start(2).await, Shutdown::new());

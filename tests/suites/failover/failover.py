@@ -9,7 +9,8 @@ from suite import IS_LONG, admin, penstock, until
 
 path, kills = sys.argv[1], int(sys.argv[2])
 BLOCK, CHUNK = 4096, 1 << 20
-# Only long runs have an idle machine. The others fail if writes hang, but not if they are slow.
+# Only long runs have an idle machine. The others allow single slow rounds, and bound the median.
+MEDIAN_LIMIT = 5.0
 LIMIT = 5.0 if IS_LONG else 30.0
 
 
@@ -54,4 +55,4 @@ print(f"{kills} kills, {len(writer.acks)} writes acknowledged, {len(errors)} fai
 print(f"from kill to the end of the slowest write: median {stalls[len(stalls) // 2]:.2f} s, worst {stalls[-1]:.2f} s")
 for line in errors[:10]:
     print(line)
-sys.exit(1 if errors or lost or stalls[-1] > LIMIT else 0)
+sys.exit(1 if errors or lost or stalls[-1] > LIMIT or stalls[len(stalls) // 2] > MEDIAN_LIMIT else 0)

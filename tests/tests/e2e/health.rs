@@ -90,8 +90,10 @@ fn write_synced(path: &Path) -> io::Result<()> {
 
 #[test]
 fn a_file_system_that_another_program_fills_shows_in_df_and_status() {
-    // The other disk has space, but each file needs both.
-    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2", "--chains", "2"]);
+    // The other disk has space, but each file needs both. A namespace on the chains would add free
+    // slots of other sizes, which `df` counts.
+    let cluster =
+        Cluster::with_local_namespace(&["--storage", "2", "--replicas", "2", "--chains", "2"]);
     let (mount, small) = (
         cluster.mount(),
         SmallFileSystem::under(&cluster, "storage-1"),

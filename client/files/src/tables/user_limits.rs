@@ -12,11 +12,11 @@ use std::{
     },
 };
 
-use common::sync::Mutex;
+use common::{env::Instant, sync::Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::background::{Background, Counted};
-use crate::cache::Tenant;
+use crate::{cache::Tenant, operation};
 
 /// Memory for data that programs write. Writes that wait for memory continue when others have
 /// ended, which they do at their time limit at the latest.
@@ -27,6 +27,22 @@ const READ_BYTES_MAX: usize = 512 << 20;
 const READ_BYTES_OWN: usize = 8 << 20;
 /// The unit in which this memory is counted.
 const PAGE_BYTES: usize = 4096;
+
+/// An operation whose time limit runs, and for which `FileSystem::disconnect` waits.
+#[derive(Debug)]
+pub struct BegunOperation {
+    pub(crate) under_way: Counted,
+    pub(crate) deadline: Instant,
+}
+
+impl BegunOperation {
+    /// Runs the work of the operation, and ends it.
+    pub async fn run<F: Future>(self, work: F) -> F::Output {
+        let output = operation::run(self.deadline, work).await;
+        drop(self.under_way);
+        output
+    }
+}
 
 /// Which servers an operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

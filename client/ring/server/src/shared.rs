@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{
-    env::{IoThreads, Polling},
-    line_limit::{LineDecision, LineLimit},
+    env::{IoThreads, LineDecision, LineLimit, Polling},
     sync::Mutex,
 };
 use files::{FileSystem, Tenant};

@@ -7,10 +7,7 @@ use std::{
 };
 
 use super::{Request, Subject, TraceId};
-use crate::{
-    env::{Env, Instant},
-    line_limit::LineDecision,
-};
+use crate::env::{Env, Instant, LineDecision};
 
 thread_local! {
     /// Empty lists of steps for the next requests, which then need no new memory.

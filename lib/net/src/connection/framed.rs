@@ -28,10 +28,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use common::{
-    env::Env,
-    line_limit::{LineDecision, LineLimit},
-};
+use common::env::{Env, LineDecision, LineLimit};
 
 use crate::{
     cluster_mark::ClusterMark,

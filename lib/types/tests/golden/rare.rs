@@ -97,5 +97,5 @@ fn envelopes() {
         heard_ns: Some(9),
         ..ReplyFields::default()
     };
-    on_the_wire(&reply, "010101000800010900");
+    on_the_wire(&reply, "010101020800010900");
 }

@@ -7,7 +7,10 @@
 
 use std::{io, sync::Arc};
 
-use common::{buf::SharedMemory, env::Instant, line_limit::LineDecision};
+use common::{
+    buf::SharedMemory,
+    env::{Instant, LineDecision},
+};
 use tokio::net::TcpStream;
 
 use super::{CONNECTION_LINES, CloseReason, Context};

@@ -24,8 +24,7 @@ use std::{
 use bytes::Bytes;
 use common::{
     buf::{BUF_ALIGN, BufPool, SharedBuf},
-    env::{Instant, IoThreads},
-    line_limit::LineDecision,
+    env::{Instant, IoThreads, LineDecision},
     shutdown::{Shutdown, ShutdownSignal},
     trace::TraceId,
 };
