@@ -3,12 +3,13 @@
 //! client dies. Also checks the free space of the cluster while programs write (protocol B6), gives
 //! back spare bytes (QU5), and reports what programs have read of data sets (DS19).
 
-use std::{sync::Weak, time::Duration};
+use std::{collections::BTreeSet, sync::Weak, time::Duration};
 
 use common::worker::{Next, Worker};
 use futures::{StreamExt, stream};
+use types::id::InodeId;
 
-use crate::{parts::Parts, tables::open_file::OpenFile};
+use crate::{cache::inode::InodeState, parts::Parts, tables::open_file::OpenFile};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many rounds pass between two reports of what was read.
@@ -23,6 +24,8 @@ pub(crate) struct Reporter {
     parts: Weak<Parts>,
     reported: usize,
     rounds: u64,
+    /// The files that were being closed in the last round.
+    closing: BTreeSet<InodeId>,
 }
 
 impl Reporter {
@@ -31,6 +34,7 @@ impl Reporter {
             parts,
             reported: 0,
             rounds: 0,
+            closing: BTreeSet::new(),
         }
     }
 }
@@ -48,6 +52,16 @@ impl Worker for Reporter {
         let mut unreported = parts.ctx.files.matching(OpenFile::has_unreported);
         // Such a report would hold up the next rounds.
         unreported.retain(|file| !reports.report_needs_absent_chain(file));
+        // Closes share a commit, but each report needs its own. A close that is not done in the
+        // next round waits for a chain, so its file is reported then.
+        let closing_before = std::mem::take(&mut self.closing);
+        unreported.retain(|file| {
+            let is_closing = file.state.get(InodeState::is_returning_lease);
+            if is_closing {
+                self.closing.insert(file.inode);
+            }
+            !is_closing || closing_before.contains(&file.inode)
+        });
         self.reported = unreported.len();
         stream::iter(unreported)
             .for_each_concurrent(PARALLEL, |file| async move {

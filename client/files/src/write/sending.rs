@@ -188,6 +188,7 @@ impl Writes {
     /// batches of a file.
     async fn report_aged(&self, file: &Arc<OpenFile>) {
         while file.wants_report.load(Ordering::SeqCst)
+            && !file.state.get(InodeState::is_returning_lease)
             && !file.is_reporting.swap(true, Ordering::SeqCst)
         {
             file.wants_report.store(false, Ordering::SeqCst);

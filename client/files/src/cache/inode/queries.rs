@@ -172,6 +172,11 @@ impl InodeState {
         matches!(self.lease, WriteLease::Held(_))
     }
 
+    /// Whether a close is about to give the write lease back. It also reports the length.
+    pub(crate) fn is_returning_lease(&self) -> bool {
+        matches!(self.lease, WriteLease::Returning(_))
+    }
+
     /// Whether there is a write lease, valid or not.
     pub(crate) fn has_any_lease(&self) -> bool {
         !matches!(self.lease, WriteLease::None)
