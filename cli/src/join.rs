@@ -100,12 +100,8 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
                 key.public()?
             );
             let managers = managers(env, &key, invitation)?;
-            table.insert(
-                "members".to_owned(),
-                manager::begin_joining(env, dir, &managers, node, own)
-                    .await?
-                    .into(),
-            )
+            let members = manager::begin_joining(env, dir, &managers, node, own).await?;
+            table.insert("members".to_owned(), members.into())
         }
         _ => table.insert("mgmtd".to_owned(), invitation.managers.clone().into()),
     };

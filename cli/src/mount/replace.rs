@@ -10,6 +10,7 @@ use std::{
     io,
     os::fd::{AsFd as _, OwnedFd},
     path::Path,
+    time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
@@ -19,8 +20,10 @@ use handover::{
     store::{Channel, Message, new_socket},
 };
 use rustix::{
+    io::Errno,
     net::{
-        SocketAddrUnix, SocketFlags, accept_with, bind, connect, listen, sockopt::socket_peercred,
+        SocketAddrUnix, SocketFlags, accept_with, bind, connect, listen,
+        sockopt::{Timeout, set_socket_timeout, socket_peercred},
     },
     process::geteuid,
 };
@@ -35,9 +38,51 @@ pub(super) struct Request {
     pub(super) asker: Channel,
 }
 
-fn address(device: &str) -> io::Result<SocketAddrUnix> {
-    let name = format!("penstock-mount-{device}");
+/// The kernel gives the number of a device to the next mount, while the holder of the previous one
+/// may still be writing its data. So each device has this many addresses, and the newest holder has
+/// the highest one that is in use.
+const ADDRESSES: u32 = 64;
+/// How long a command waits at an address that accepts no connections.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+
+fn address(device: &str, index: u32) -> io::Result<SocketAddrUnix> {
+    let name = format!("penstock-mount-{device}-{index}");
     Ok(SocketAddrUnix::new_abstract_name(name.as_bytes())?)
+}
+
+/// Listens at the address above those of all earlier holders.
+fn listen_as_newest(device: &str) -> io::Result<OwnedFd> {
+    let mut lowest = None;
+    for index in (0..ADDRESSES).rev() {
+        let socket = new_socket()?;
+        match bind(&socket, &address(device, index)?) {
+            Ok(()) => lowest = Some(socket),
+            Err(Errno::ADDRINUSE) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let socket = lowest.ok_or(Errno::ADDRINUSE)?;
+    listen(&socket, 1)?;
+    Ok(socket)
+}
+
+/// Connects to the newest holder that `check` accepts. Any user can listen at such an address.
+fn connect_to_newest(
+    device: &str,
+    check: impl Fn(&OwnedFd) -> anyhow::Result<()>,
+) -> anyhow::Result<Option<OwnedFd>> {
+    let mut without_holder = Ok(None);
+    for index in (0..ADDRESSES).rev() {
+        let socket = new_socket()?;
+        set_socket_timeout(&socket, Timeout::Send, Some(CONNECT_LIMIT))?;
+        if connect(&socket, &address(device, index)?).is_ok() {
+            match check(&socket) {
+                Ok(()) => return Ok(Some(socket)),
+                Err(error) => without_holder = Err(error),
+            }
+        }
+    }
+    without_holder
 }
 
 /// Passes requests for the mount with this device on.
@@ -46,9 +91,7 @@ pub(super) fn listen_for(
     device: &str,
     requests: mpsc::UnboundedSender<Request>,
 ) -> io::Result<()> {
-    let socket = new_socket()?;
-    bind(&socket, &address(device)?)?;
-    listen(&socket, 1)?;
+    let socket = listen_as_newest(device)?;
     let _thread = env.spawn_thread("replace", move || {
         while let Ok(connection) = accept_with(&socket, SocketFlags::CLOEXEC) {
             match read(connection) {
@@ -95,13 +138,11 @@ pub(super) fn replace(dir: &Path) -> anyhow::Result<()> {
         "{shown} is a mount of {}, not of Penstock",
         mounted.kind
     );
-    let socket = new_socket()?;
-    if connect(&socket, &address(&mounted.device)?).is_err() {
+    let Some(socket) = connect_to_newest(&mounted.device, |it| mounted.check_server(it))? else {
         bail!(
             "the process of {shown} does not answer; it has ended, or is in another network namespace"
         );
-    }
-    mounted.check_server(&socket)?;
+    };
     let holder = Channel::from(socket);
     let program = File::open("/proc/self/exe").context("open this program's own file")?;
     holder.keep(&FORMAT.to_string(), &[program.as_fd()])?;
@@ -114,5 +155,24 @@ pub(super) fn replace(dir: &Path) -> anyhow::Result<()> {
             "{reason}; the mount goes on with the version that it had. Unmount and mount again to change it"
         ),
         _ => bail!("the mount was ended meanwhile"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::{getpeername, getsockname};
+
+    use super::*;
+
+    #[test]
+    fn a_command_reaches_the_newest_holder_of_a_device_number() {
+        let device = format!("test-{}", std::process::id());
+        let mut _ending = listen_as_newest(&device).unwrap();
+        for _ in 0..3 {
+            let newest = listen_as_newest(&device).unwrap();
+            let command = connect_to_newest(&device, |_| Ok(())).unwrap().unwrap();
+            assert_eq!(getpeername(&command).unwrap(), getsockname(&newest).ok());
+            _ending = newest;
+        }
     }
 }
