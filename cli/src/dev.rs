@@ -14,6 +14,7 @@ mod down;
 mod keys;
 mod lock;
 mod mounting;
+mod owner;
 mod paths;
 mod ports;
 mod process;

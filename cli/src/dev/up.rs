@@ -20,7 +20,7 @@ use common::{
 };
 
 use super::{
-    bucket, chains, check, configs, lock, mounting,
+    bucket, chains, check, configs, lock, mounting, owner,
     paths::Paths,
     process::Lifetime,
     services,
@@ -70,6 +70,7 @@ pub(crate) async fn run(env: &Env, args: &DevUpArgs) -> anyhow::Result<()> {
     if state.shape.kv == KvBackend::Chains {
         chains::wait_for_namespace(env, &paths.cluster(), deadline).await?;
     }
+    owner::take_top(env, &paths.cluster()).await?;
     start_mount(env, &paths, &mut state, deadline).await?;
     check::works(env, state.mount().address.as_ref(), CHECK_LIMIT).await?;
     if state.shape.bucket && made.is_some() {
