@@ -11,15 +11,13 @@ pub mod capability;
 pub mod checksum;
 pub mod chunk;
 mod cluster;
-pub mod codec;
+mod encoding;
 pub mod envelope;
-pub mod extension;
 pub mod grant;
 pub mod health;
 pub mod id;
 pub mod id_set;
 mod namespace;
-pub mod rare;
 pub mod release;
 pub mod report;
 pub mod rpc;
@@ -35,6 +33,7 @@ pub use self::{
         chain, claim, code, job, layout, node, routing, routing_delta, setting, stored_namespace,
         target,
     },
+    encoding::{codec, extension, rare},
     namespace::{
         acl, data_set, dentry, fileset, inode, layer, lease, limit, lock, session, upload, user,
     },

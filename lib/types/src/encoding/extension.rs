@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_document_lists_all_tags() {
-        let document = include_str!("../../../docs/internals/format/extensions.md");
+        let document = include_str!("../../../../docs/internals/format/extensions.md");
         let number = |line: &str| line.strip_prefix("| ")?.split(' ').next()?.parse().ok();
         let listed: Vec<u16> = document.lines().filter_map(number).collect();
         assert_eq!(listed, KNOWN);

@@ -1,0 +1,5 @@
+//! How values become bytes, and how their formats can grow.
+
+pub mod codec;
+pub mod extension;
+pub mod rare;
