@@ -4,6 +4,15 @@
 mod coded;
 mod scaling;
 
+use std::{
+    iter,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+};
+
 use common::{env::Mistake, testing::by_effort};
 use sim::Load;
 
@@ -185,11 +194,22 @@ fn every_planted_mistake_with_pauses_is_found() {
 /// one of 100, and every change of the servers leads to other runs.
 fn find(mistakes: impl IntoIterator<Item = Mistake>, load: Load, seeds: u64) {
     for mistake in mistakes {
-        let is_found = |seed: &u64| {
-            let report = sim::run_with(*seed, load, Some(mistake));
-            !report.violations.is_empty()
+        let (next, found) = (AtomicU64::new(1), OnceLock::new());
+        let search = || {
+            let untried = iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            for seed in untried.take_while(|seed| *seed <= seeds && found.get().is_none()) {
+                let report = sim::run_with(seed, load, Some(mistake));
+                if !report.violations.is_empty() {
+                    found.get_or_init(|| seed);
+                }
+            }
         };
-        let found = (1..=seeds).find(is_found);
+        thread::scope(|scope| {
+            for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+                scope.spawn(search);
+            }
+        });
+        let found = found.get();
         eprintln!("{mistake:?}: found by seed {found:?}");
         assert!(found.is_some(), "{mistake:?}: not found in {seeds} seeds");
     }
