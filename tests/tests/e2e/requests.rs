@@ -6,13 +6,14 @@ use std::{
     io::{self, Read as _, Write as _},
     os::unix::fs::{FileExt as _, symlink},
     path::PathBuf,
+    time::Duration,
 };
 
 use rustix::fs::{Advice, fadvise};
 use tests::{
     cluster::Cluster,
     metrics::{self, Calls},
-    run,
+    run, wait,
 };
 
 const DOCUMENT: &str = include_str!("../../../docs/internals/design/client-io.md");
@@ -32,13 +33,20 @@ fn operations_send_the_requests_that_the_table_lists() {
     let (_, address) = log
         .split_once("/metrics address=")
         .expect("the log has the address");
+    let admin_address = address.split_whitespace().next().unwrap_or_default();
+    // A mount serves before it has its first lease, and caches no names until then.
+    wait::until("the first lease", Duration::from_secs(30), || {
+        let answers = "net_call_seconds_count{method=\"meta.follow\"";
+        let is_leased = metrics::sum(admin_address, answers) >= 2.0;
+        is_leased.then_some(()).ok_or(String::new())
+    });
     let mut wrong = Vec::new();
     let rows = rows();
     assert!(rows.len() > 10, "{rows:?}");
     for (number, (operation, expected)) in rows.into_iter().enumerate() {
         let directory = TestDirectory {
             directory: mount.join(number.to_string()),
-            admin_address: address.split_whitespace().next().unwrap_or_default(),
+            admin_address,
         };
         fs::create_dir(&directory.directory).expect("a directory can be made");
         let sent = directory.run(operation).expect(operation);
