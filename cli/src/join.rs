@@ -13,7 +13,11 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use common::{env::Env, private};
+use common::{
+    data_dir::{DataDir, DataDirError},
+    env::Env,
+    private,
+};
 use discovery::{ClusterConfig, MgmtdClient};
 use net::protection::SecretKey;
 use role::KeyStore;
@@ -40,6 +44,21 @@ pub(crate) const CONFIG: &str = "config.toml";
 /// The file with a new key until the managers have accepted it. So a file `key` always means that
 /// the server has joined.
 const JOINING_KEY: &str = "key.joining";
+
+/// Refuses data of another format before an option or a new key is stored beside it. The program
+/// that wrote the data must still be able to start there.
+pub(crate) fn check_format<R: role::Role>(args: &ServeArgs) -> Result<(), DataDirError> {
+    let (Some(dir), false) = (&args.data, args.print_config) else {
+        return Ok(());
+    };
+    let data = setting(dir, "data").unwrap_or_else(|| dir.join("data"));
+    match DataDir::open_existing(&data, R::NAME, R::FORMAT) {
+        // The directory of another role is an error of usage, which `options::store` explains.
+        Err(DataDirError::Version { found, .. }) if !found.contains(R::NAME) => Ok(()),
+        Err(error @ DataDirError::Version { .. }) => Err(error),
+        _ => Ok(()),
+    }
+}
 
 /// Creates the directory of a server that starts for the first time, with an invitation. Does
 /// nothing later.

@@ -35,6 +35,7 @@ const META_FDB: &str = "penstock-meta-fdb";
 
 /// Runs a cluster manager.
 pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
+    join::check_format::<MgmtdConfig>(&args.serve)?;
     if args.recover {
         return join::manager::recover(env, args).await;
     }
@@ -57,6 +58,7 @@ pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
 
 /// Runs a metadata server.
 pub(crate) async fn meta(env: &Env, args: &ServeArgs) -> anyhow::Result<()> {
+    join::check_format::<MetaConfig>(args)?;
     join::prepare(env, Role::Meta, args).await?;
     join::options::store(Role::Meta, args, None)?;
     match configure::<MetaConfig>(args)? {
@@ -83,6 +85,7 @@ pub(crate) fn foundationdb_program() -> anyhow::Result<PathBuf> {
 
 /// Runs a storage node.
 pub(crate) async fn storage(env: &Env, args: &StorageArgs) -> anyhow::Result<()> {
+    join::check_format::<StorageConfig>(&args.serve)?;
     join::prepare(env, Role::Storage, &args.serve).await?;
     join::options::store(Role::Storage, &args.serve, Some(args))?;
     match configure::<StorageConfig>(&args.serve)? {

@@ -110,6 +110,7 @@ impl std::fmt::Debug for Store {
 impl Role for MetaConfig {
     const NAME: &'static str = "meta";
     const DESCRIPTION: &'static str = "the metadata server";
+    const FORMAT: u32 = store::server::format::FORMAT;
     const LIVE_KEYS: &'static [&'static str] = &[];
     const START_KEYS: &'static [&'static str] = &[
         "embedded.",
@@ -228,13 +229,7 @@ pub fn serve_on(
 
 async fn open_data(config: &MetaConfig, env: &Env) -> Result<(DataDir, Directory), StartError> {
     config.check()?;
-    let opened = role::open_data_dir(
-        env,
-        &config.data,
-        MetaConfig::NAME,
-        store::server::format::FORMAT,
-    );
-    let data = opened.await?;
+    let data = role::open_data_dir::<MetaConfig>(env, &config.data).await?;
     let directory = if config.kv == KvKind::Fdb || config.embedded.sync == SyncPolicy::Chains {
         Directory::without_data(data.lock_id())
     } else {

@@ -47,9 +47,6 @@ use crate::{
     state::cluster::Cluster,
 };
 
-/// The version of the format of the data directory.
-const DATA_FORMAT: u32 = 4;
-
 /// Why a manager does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -67,6 +64,7 @@ pub enum ServeError {
 impl Role for MgmtdConfig {
     const NAME: &'static str = "mgmtd";
     const DESCRIPTION: &'static str = "the manager";
+    const FORMAT: u32 = 4;
     const LIVE_KEYS: &'static [&'static str] = &["jobs."];
     const START_KEYS: &'static [&'static str] = &[];
     type Error = ServeError;
@@ -116,7 +114,7 @@ pub fn serve_on(
         let keys = KeyStore::new(&config.key, &config.data);
         let first = first_list(&config, &endpoint, &keys, &mut members)?;
         let current_from = watch::Sender::new(None);
-        let opened = role::open_data_dir(&env, &config.data, MgmtdConfig::NAME, DATA_FORMAT);
+        let opened = role::open_data_dir::<MgmtdConfig>(&env, &config.data);
         let data = opened.await.map_err(StartError::from)?;
         let membership = Arc::new(Membership::open(&env, own, data)?);
         let process = ClientId(env.random_u128());

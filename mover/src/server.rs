@@ -45,9 +45,6 @@ const TASK_LIMIT: Duration = Duration::from_secs(2);
 /// How long one attempt to reach the managers takes. The mover waits for them forever.
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 
-/// The version of the format of the data directory.
-const DATA_FORMAT: u32 = 2;
-
 /// Why a mover does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -62,6 +59,7 @@ pub enum ServeError {
 impl Role for MoverConfig {
     const NAME: &'static str = "mover";
     const DESCRIPTION: &'static str = "the mover";
+    const FORMAT: u32 = 2;
     const LIVE_KEYS: &'static [&'static str] = &[];
     const START_KEYS: &'static [&'static str] =
         &["memory_bytes", "upload_after_s", "evict_after_s"];
@@ -89,7 +87,7 @@ impl Role for MoverConfig {
             let data = if self.data.as_os_str().is_empty() {
                 None
             } else {
-                let opened = role::open_data_dir(&env, &self.data, Self::NAME, DATA_FORMAT);
+                let opened = role::open_data_dir::<Self>(&env, &self.data);
                 Some(opened.await.map_err(StartError::from)?)
             };
             let client = connect(&self, &env, &shutdown).await?;

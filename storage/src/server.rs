@@ -47,8 +47,6 @@ use crate::{
     service,
 };
 
-/// The version of the layout of a storage node's directory.
-const DATA_VERSION: u32 = 2;
 /// The most disks that one node can have: `DiskIndex` is a byte.
 const DISKS_MAX: usize = 256;
 
@@ -69,6 +67,7 @@ pub enum ServeError {
 impl Role for StorageConfig {
     const NAME: &'static str = "storage";
     const DESCRIPTION: &'static str = "the storage node";
+    const FORMAT: u32 = 2;
     const LIVE_KEYS: &'static [&'static str] = &["resync_percent", "resync_bytes_per_second"];
     const START_KEYS: &'static [&'static str] = &[
         "tags",
@@ -168,7 +167,7 @@ pub fn serve_on(
 /// Locks the node's directory, which holds no data. Returns `None` if the disk that it is on does
 /// not work: the node serves its other disks, each of which is locked as well.
 fn lock_data(dir: &Path) -> Result<Option<DataDir>, StartError> {
-    match DataDir::open(dir, "storage", DATA_VERSION) {
+    match DataDir::open(dir, StorageConfig::NAME, StorageConfig::FORMAT) {
         Ok(data) => Ok(Some(data)),
         Err(error @ DataDirError::Io { .. }) => {
             tracing::error!(%error, "the node runs without its directory");

@@ -24,6 +24,8 @@ pub trait Role: Config + Send + 'static {
     const NAME: &'static str;
     /// The role in messages, for example "the metadata server".
     const DESCRIPTION: &'static str;
+    /// The version of the format of the data directory.
+    const FORMAT: u32;
     /// The keys that the managers may set, and that apply at once; `log` is one for every role. A
     /// name that ends with a dot stands for all keys below it.
     const LIVE_KEYS: &'static [&'static str];
@@ -59,14 +61,9 @@ pub trait Role: Config + Send + 'static {
 ///
 /// # Errors
 /// See `DataDirError`.
-pub async fn open_data_dir(
-    env: &Env,
-    path: &Path,
-    role: &'static str,
-    format_version: u32,
-) -> Result<DataDir, DataDirError> {
+pub async fn open_data_dir<R: Role>(env: &Env, path: &Path) -> Result<DataDir, DataDirError> {
     let path = path.to_owned();
-    env.blocking(move || DataDir::open(&path, role, format_version))
+    env.blocking(move || DataDir::open(&path, R::NAME, R::FORMAT))
         .await
 }
 

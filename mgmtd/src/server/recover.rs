@@ -14,7 +14,6 @@ use common::{
 use role::{Role as _, StoredMap};
 use types::{access::PublicKey, id::NodeId, version::RoutingVersion};
 
-use super::DATA_FORMAT;
 use crate::{
     config::MgmtdConfig,
     raft::offline,
@@ -111,7 +110,7 @@ pub async fn recover(
     } else {
         format!("{}#{}", request.address, request.keys[0])
     };
-    let data = role::open_data_dir(env, request.data, MgmtdConfig::NAME, DATA_FORMAT).await?;
+    let data = role::open_data_dir::<MgmtdConfig>(env, request.data).await?;
     offline::write(env, data.path(), rebuilt.manager, &address, cluster).await?;
     cluster
         .routing
@@ -130,7 +129,7 @@ pub async fn recover(
 }
 
 async fn read_manager(env: &Env, dir: &Path) -> io::Result<Cluster> {
-    let _locked =
-        DataDir::open_existing(dir, MgmtdConfig::NAME, DATA_FORMAT).map_err(io::Error::other)?;
+    let _locked = DataDir::open_existing(dir, MgmtdConfig::NAME, MgmtdConfig::FORMAT)
+        .map_err(io::Error::other)?;
     offline::read(env, dir).await
 }

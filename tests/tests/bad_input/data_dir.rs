@@ -53,10 +53,17 @@ fn a_data_directory_of_another_version_is_refused_and_not_changed() {
             for (name, text) in [("VERSION", version.as_str()), ("LOCK", "0")] {
                 fs::write(data.join(name), format!("{text}\n")).expect("a file can be written");
             }
-            let before = archive(&data);
-            let ended = refused(role, &config(dir.path(), role));
-            ended.expect_error(1, &[&format!("`{version}`"), "use the release"]);
-            assert!(archive(&data) == before, "`{version}` was changed");
+            let file = dir.path().join("config.toml");
+            fs::rename(config(dir.path(), role), &file).expect("a file can be renamed");
+            let before = archive(dir.path());
+            let top = dir.path().display().to_string();
+            for ended in [
+                refused(role, &file.display().to_string()),
+                run::penstock([role, "--data", &top, "--name", "new", "--no-start"]),
+            ] {
+                ended.expect_error(1, &[&format!("`{version}`"), "use the release"]);
+            }
+            assert!(archive(dir.path()) == before, "`{version}` was changed");
         }
     }
 }

@@ -24,6 +24,7 @@ impl Config for Example {}
 impl Role for Example {
     const NAME: &'static str = "example";
     const DESCRIPTION: &'static str = "the example";
+    const FORMAT: u32 = 1;
     const LIVE_KEYS: &'static [&'static str] = &["percent"];
     const START_KEYS: &'static [&'static str] = &["bytes"];
     type Error = StartError;
