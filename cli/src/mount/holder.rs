@@ -253,7 +253,7 @@ impl<'a> MountHolder<'a> {
                 tokio::select! {
                     () = backoff.wait(&self.env) => {}
                     _ = &mut self.asked => {
-                        if !self.has_followers().await {
+                        if !self.finds_follower().await {
                             self.release(&why)?;
                         }
                         return Ok(Outcome::Ended);
@@ -380,9 +380,8 @@ impl<'a> MountHolder<'a> {
         self.env.blocking(move || lead.has_followers()).await
     }
 
-    /// Whether this process can end without unmounting. The other holders may end too, so the
-    /// buffers are written first (protocol KU15).
-    async fn can_leave(&self, serving: &Serving) -> bool {
+    /// Whether another holder has the mount. Waits for one while pods use the mount.
+    async fn finds_follower(&self) -> bool {
         let until = self.env.now() + FOLLOWER_LIMIT;
         while !self.has_followers().await {
             // The driver may just be restarting.
@@ -393,7 +392,13 @@ impl<'a> MountHolder<'a> {
             }
             self.env.sleep(LOOK_EVERY).await;
         }
-        if !self.is_mounted() {
+        true
+    }
+
+    /// Whether this process can end without unmounting. The other holders may end too, so the
+    /// buffers are written first (protocol KU15).
+    async fn can_leave(&self, serving: &Serving) -> bool {
+        if !self.finds_follower().await || !self.is_mounted() {
             return false;
         }
         let point = self.point.clone();
@@ -414,7 +419,7 @@ impl<'a> MountHolder<'a> {
                 "not all buffers are written; the next process of the mount continues with them"
             ),
         }
-        self.has_followers().await
+        self.finds_follower().await
     }
 
     async fn kill(&mut self, serving: &mut Serving) {

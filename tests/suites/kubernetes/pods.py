@@ -185,6 +185,20 @@ def test_sigterm_at_bad_moments_ends_no_mount(world):
     assert node.mount.process.wait(40) == 0
     node.mount = node.start_mount()
     settle(node, [program])
+    # The driver ends while the holder waits for the buffers to be written.
+    node.mount.signal_all(signal.SIGSTOP)
+    node.mount.terminate(signal.SIGCONT)
+    node.mount.terminate()
+    time.sleep(1)
+    node.driver.kill()
+    node.driver.process.wait()
+    node.mount.signal_all(signal.SIGCONT)
+    node.mount.until_logged("buffers are written")
+    time.sleep(1)
+    node.start_driver()
+    assert node.mount.process.wait(40) == 0
+    node.mount = node.start_mount()
+    settle(node, [program])
     program.finish()
 
 

@@ -52,12 +52,12 @@ class Pod:
         """As when its control group has no memory left."""
         self.signal_all(signal.SIGKILL)
 
-    def terminate(self):
+    def terminate(self, number=signal.SIGTERM):
         """Sends SIGTERM to its first process, as a kubelet does."""
         pid = self.process.pid
         if self.has_own_pids:
             pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
-        os.kill(pid, signal.SIGTERM)
+        os.kill(pid, number)
 
     def stop(self):
         self.terminate()
