@@ -3,13 +3,15 @@
 
 use std::{
     fs::{self, File},
-    io::Write as _,
+    io::{self, Write as _},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
 use common::env::Env;
+
+use crate::out;
 
 const NAME: &str = ".penstock-dev-check";
 
@@ -19,6 +21,11 @@ pub(crate) async fn works(env: &Env, mount: &Path, limit: Duration) -> anyhow::R
     let content = format!("penstock {:016x}\n", env.random_u64());
     let work = env.blocking(move || write_and_read(&path, &content));
     match env.timeout(limit, work).await {
+        // The mount is needed to make space.
+        Ok(Err(error)) if is_full(&error) => {
+            out::say("the cluster is full; remove files from it, or from the disk that it is on");
+            Ok(())
+        }
         Ok(done) => done.with_context(|| format!("the mount {} does not work", mount.display())),
         Err(_) => bail!(
             "the mount {} did not respond within {} s; see `penstock dev status` and the logs",
@@ -26,6 +33,10 @@ pub(crate) async fn works(env: &Env, mount: &Path, limit: Duration) -> anyhow::R
             limit.as_secs()
         ),
     }
+}
+
+fn is_full(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::StorageFull)
 }
 
 fn write_and_read(path: &PathBuf, content: &str) -> anyhow::Result<()> {

@@ -11,10 +11,12 @@ use common::{
 use discovery::{MgmtdClient, RoutingCache};
 use kv::{Frozen, KeyRange, logged::entry_of_records};
 use types::{
-    chunk::{ChunkId, NEW_CHUNK_PERCENT},
+    chunk::ChunkId,
     id::{ChainTableId, InodeId, NamespaceId},
     routing::RoutingInfo,
-    rpc::mgmtd::{GetSpace, RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion},
+    rpc::mgmtd::{
+        DiskSpace, GetSpace, RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion,
+    },
     status::{Status, StatusCode},
     stored_namespace::{
         FIRST_ID, LOG_CHUNK_SIZE, NamespaceFile, StoredNamespace, image_id, log_id,
@@ -289,8 +291,8 @@ impl Files {
         Ok(written)
     }
 
-    /// Whether a disk of a log has used half of its reserve.
-    pub(super) async fn is_short_of_space(&self, log: &NamespaceFile) -> Result<bool, Status> {
+    /// The working disks of a log.
+    pub(super) async fn disks_of(&self, log: &NamespaceFile) -> Result<Vec<DiskSpace>, Status> {
         let space = self
             .mgmtd
             .call::<GetSpace>(&(), self.env.now() + MANAGER_LIMIT)
@@ -305,11 +307,9 @@ impl Files {
             .filter_map(|id| map.targets.get(&id))
             .map(|it| (it.node, it.disk))
             .collect();
-        let mut disks = space
-            .disks
-            .iter()
-            .filter(|it| it.failure.is_none() && places.contains(&(it.node, it.disk)));
-        Ok(disks.any(|it| it.used_bytes > it.capacity_bytes / 200 * (100 + NEW_CHUNK_PERCENT)))
+        let mut disks = space.disks;
+        disks.retain(|it| it.failure.is_none() && places.contains(&(it.node, it.disk)));
+        Ok(disks)
     }
 
     /// Replaces the record `before`. Returns when the storage nodes have stored the new one, and

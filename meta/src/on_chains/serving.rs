@@ -7,6 +7,7 @@ use common::env::Instant;
 use kv::logged::{Batch, Cache, Commits};
 use tokio::sync::watch;
 use types::{
+    chunk::NEW_CHUNK_PERCENT,
     codec,
     status::StatusCode,
     stored_namespace::{NamespaceFile, StoredNamespace},
@@ -20,6 +21,9 @@ use super::{
 
 /// How often the space of the log is looked at.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// A log is replaced when it has this part of a small disk, but at least `LOG_BYTES_MIN`.
+const DISK_PARTS: u64 = 16;
+const LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// The end of the log.
 struct Appender<'a> {
@@ -163,22 +167,38 @@ impl LogKeeper {
         self.namespace.take_over(&*cache.store()).await?;
         appender.commit(Batch::default()).await?;
         self.set(Activity::Serving);
+        let log_bytes = watch::Sender::new(self.log_bytes);
         tokio::select! {
             biased;
             ended = appender.run(next_log.subscribe()) => ended,
-            Err(failure) = self.keep_images(cache, position.subscribe(), &next_log) => Err(failure),
-            never = self.watch_space(position.subscribe()) => match never {},
+            Err(failure) = self.keep_images(cache, position.subscribe(), &next_log, log_bytes.subscribe()) => Err(failure),
+            never = self.watch_space(position.subscribe(), &log_bytes) => match never {},
         }
     }
 
     /// Keeps the rest of the reserve for removals, which end the lack of space (protocol NL7).
-    async fn watch_space(&self, applied: watch::Receiver<Cursor>) -> Infallible {
+    /// Also lowers `log_bytes`, so that the log alone does not fill a small disk.
+    async fn watch_space(
+        &self,
+        applied: watch::Receiver<Cursor>,
+        log_bytes: &watch::Sender<u64>,
+    ) -> Infallible {
         loop {
             let log = self.log_of(*applied.borrow());
             if let Ok(log) = log
-                && self.files.is_short_of_space(&log).await == Ok(true)
+                && let Ok(disks) = self.files.disks_of(&log).await
             {
-                self.kv.set_short_until(self.env.now() + 3 * SPACE_INTERVAL);
+                let limit = |capacity| capacity / 200 * (100 + NEW_CHUNK_PERCENT);
+                if disks
+                    .iter()
+                    .any(|it| it.used_bytes > limit(it.capacity_bytes))
+                {
+                    self.kv.set_short_until(self.env.now() + 3 * SPACE_INTERVAL);
+                }
+                let parts = disks
+                    .iter()
+                    .map(|it| LOG_BYTES_MIN.max(it.capacity_bytes / DISK_PARTS));
+                log_bytes.send_replace(parts.fold(self.log_bytes, u64::min));
             }
             self.env.sleep(SPACE_INTERVAL).await;
         }
@@ -189,6 +209,7 @@ impl LogKeeper {
         cache: &dyn Cache,
         mut applied: watch::Receiver<Cursor>,
         next_log: &watch::Sender<Option<NamespaceFile>>,
+        log_bytes: watch::Receiver<u64>,
     ) -> Result<Infallible, Failure> {
         let mut has_removed = false;
         loop {
@@ -202,12 +223,11 @@ impl LogKeeper {
             ) else {
                 return Err(Failure::Overtaken);
             };
+            let log_bytes = stored.image_bytes.max(*log_bytes.borrow());
             let renewed = async {
                 let next = match &stored.next_log {
                     Some(next) => next.clone(),
-                    None if cursor.offset > stored.image_bytes.max(self.log_bytes) => {
-                        self.files.new_log().await?
-                    }
+                    None if cursor.offset > log_bytes => self.files.new_log().await?,
                     None if std::mem::replace(&mut has_removed, true) => return Ok(()),
                     None => {
                         // The previous server may have ended before it did this.

@@ -36,7 +36,7 @@ pub struct EngineConfig {
     pub small_update_bytes: u32,
     /// Group files grow by this much, or by one slot when that is more.
     pub preallocate_bytes: u64,
-    /// Bytes of the file system that chunks never use, so that records can always be written.
+    /// Bytes of the file system that files never use, so that records can always be written.
     pub reserve_bytes: u64,
     /// The disk is taken out of service when a device operation takes longer than this.
     pub hang_seconds: u64,

@@ -150,6 +150,10 @@ pub(crate) struct Limits {
 /// The maximum number of bytes by which a group grows at a time.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
+/// A group grows ahead by at most this part of the free space, because other size classes, and
+/// other nodes on the same file system, may be growing too.
+const GROWTH_PARTS: u64 = 8;
+
 /// A refusal is reported at least this long, because a file system can refuse data although it
 /// shows free space.
 const REFUSAL_MIN: Duration = Duration::from_secs(5);
@@ -159,9 +163,10 @@ const REFUSAL_MIN: Duration = Duration::from_secs(5);
 pub(crate) enum Purpose {
     /// For a chunk that has no slot yet.
     NewChunk,
-    /// For a new version of a chunk. Its old slot will be free afterwards. Also for the log of the
-    /// namespace.
+    /// For a new version of a chunk. Its old slot will be free afterwards.
     NewVersion,
+    /// For the log of the namespace, without which no file can be removed (protocol NL7).
+    NamespaceLog,
 }
 
 /// All slots of one disk. Clones are the same pool.
@@ -185,9 +190,11 @@ struct Allocation {
     capacity_bytes: u64,
     /// When an update last found no slot, and its class, until there is space for it.
     refused: Option<(Instant, SizeClass)>,
-    /// Whether the file system had no space for that slot at the last measurement. Free slots of
-    /// other sizes are then not reported.
-    is_exhausted: bool,
+    /// The class of the namespace's log, while it grows into the reserve of the records.
+    overdrawn: Option<SizeClass>,
+    /// The bytes that the file system had left at the last measurement, if they were too few for
+    /// one of these two classes. Free slots of other sizes are then not reported.
+    last_bytes: Option<u64>,
     /// Set after a failure and at shutdown. From then on, slots that are free in memory may still
     /// be in use on disk.
     frozen: bool,
@@ -195,12 +202,24 @@ struct Allocation {
 
 impl Allocation {
     /// Whether one more slot is within the limit for this purpose.
-    fn allows(&self, class: SizeClass, purpose: Purpose) -> bool {
+    fn allows(&self, limits: &Limits, class: SizeClass, purpose: Purpose) -> bool {
         let limit = match purpose {
             Purpose::NewChunk => self.capacity_bytes / 100 * NEW_CHUNK_PERCENT,
             Purpose::NewVersion => self.capacity_bytes,
+            Purpose::NamespaceLog => limits.capacity_bytes,
         };
         self.allocator.used_bytes() + u64::from(class.slot_bytes()) <= limit
+    }
+
+    /// By how many of the file system's `available` bytes the groups may grow for this purpose.
+    /// The reserves stay outside of the groups, because a free slot serves only its own size class.
+    fn room(&self, limits: &Limits, available: u64, purpose: Purpose) -> u64 {
+        let reserve = limits.reserve_bytes.load(Ordering::Relaxed);
+        available.saturating_sub(match purpose {
+            Purpose::NewChunk => reserve + self.capacity_bytes / 100 * (100 - NEW_CHUNK_PERCENT),
+            Purpose::NewVersion => reserve,
+            Purpose::NamespaceLog => reserve.saturating_sub(limits.records_reserve / 2),
+        })
     }
 }
 
@@ -223,7 +242,8 @@ impl SlotPool {
                 allocator,
                 capacity_bytes: limits.capacity_bytes,
                 refused: None,
-                is_exhausted: false,
+                overdrawn: None,
+                last_bytes: None,
                 frozen: false,
             }),
             limits,
@@ -240,10 +260,9 @@ impl SlotPool {
         let allocation = self.0.allocation.lock();
         let used_bytes = allocation.allocator.used_bytes();
         Space {
-            capacity_bytes: if allocation.is_exhausted {
-                used_bytes
-            } else {
-                allocation.capacity_bytes
+            capacity_bytes: match allocation.last_bytes {
+                Some(left) => allocation.capacity_bytes.min(used_bytes + left),
+                None => allocation.capacity_bytes,
             },
             used_bytes,
             is_refusing: allocation.refused.is_some(),
@@ -256,17 +275,24 @@ impl SlotPool {
         // A file that grows meanwhile would count twice or not at all.
         let _growth = self.0.growth.lock().await;
         let (limits, available) = (&self.0.limits, self.0.device.available_bytes().await?);
-        let spare = available.saturating_sub(limits.reserve_bytes.load(Ordering::Relaxed));
         let mut allocation = self.0.allocation.lock();
+        let spare = allocation.room(limits, available, Purpose::NewVersion);
         let usable = allocation.allocator.all_file_bytes().saturating_add(spare);
         allocation.capacity_bytes = usable.min(limits.capacity_bytes);
         let refused = allocation.refused;
-        allocation.is_exhausted =
-            refused.is_some_and(|(_, class)| allocation.allocator.growth_for(class) > spare);
+        let lacks_room = |class, purpose| {
+            allocation.allocator.growth_for(class) > allocation.room(limits, available, purpose)
+        };
+        let is_exhausted = refused.is_some_and(|(_, class)| lacks_room(class, Purpose::NewChunk));
+        let overdrawn = allocation
+            .overdrawn
+            .filter(|class| lacks_room(*class, Purpose::NewVersion));
+        allocation.overdrawn = overdrawn;
+        allocation.last_bytes = (is_exhausted || overdrawn.is_some()).then_some(spare);
         if let Some((at, class)) = refused
             && now >= at + REFUSAL_MIN
-            && allocation.allows(class, Purpose::NewChunk)
-            && !allocation.is_exhausted
+            && allocation.allows(&self.0.limits, class, Purpose::NewChunk)
+            && !is_exhausted
         {
             allocation.refused = None;
         }
@@ -322,14 +348,14 @@ impl SlotPool {
         let take = |allocator: &mut Allocator| allocator.take(class);
         loop {
             if let Some(slot) = self.try_take(class, purpose, take)? {
-                self.grow(slot.position).await?;
+                self.grow(slot.position, purpose).await?;
                 return Ok(slot);
             }
             let growth = self.0.growth.lock().await;
             // Another task may have created a group in the meantime.
             if let Some(slot) = self.try_take(class, purpose, take)? {
                 drop(growth);
-                self.grow(slot.position).await?;
+                self.grow(slot.position, purpose).await?;
                 return Ok(slot);
             }
             let group = self.0.allocation.lock().allocator.new_group(class);
@@ -363,7 +389,7 @@ impl SlotPool {
         let take = |allocator: &mut Allocator| allocator.take_outside(class, groups);
         let slot = self.try_take(class, Purpose::NewChunk, take)?;
         let slot = slot.ok_or_else(|| self.no_space(class))?;
-        self.grow(slot.position).await?;
+        self.grow(slot.position, Purpose::NewVersion).await?;
         Ok(slot)
     }
 
@@ -375,7 +401,7 @@ impl SlotPool {
         take: impl FnOnce(&mut Allocator) -> Option<Position>,
     ) -> Result<Option<Arc<Slot>>, EngineError> {
         let mut allocation = self.0.allocation.lock();
-        if !allocation.allows(class, purpose) {
+        if !allocation.allows(&self.0.limits, class, purpose) {
             drop(allocation);
             return Err(self.no_space(class));
         }
@@ -385,7 +411,7 @@ impl SlotPool {
     }
 
     /// Grows the group's file, if needed, so that it contains the slot.
-    async fn grow(&self, position: Position) -> Result<(), EngineError> {
+    async fn grow(&self, position: Position, purpose: Purpose) -> Result<(), EngineError> {
         let Position { group, .. } = position;
         let reaches = |allocation: &Allocation| allocation.allocator.file_bytes(group);
         if reaches(&self.0.allocation.lock()) >= Some(position.end()) {
@@ -398,7 +424,6 @@ impl SlotPool {
         }
         let group_bytes = u64::from(SLOTS_PER_GROUP) * u64::from(group.class.slot_bytes());
         let limits = &self.0.limits;
-        let reserve = limits.reserve_bytes.load(Ordering::Relaxed);
         // The larger a group already is, the larger the steps in which it grows.
         let step = file_bytes.clamp(
             limits.preallocate_bytes,
@@ -408,13 +433,16 @@ impl SlotPool {
         let available = self.0.device.available_bytes().await;
         let available =
             available.map_err(|error| self.failed(group.class, "query free space", &error))?;
-        let fits = |bytes: u64| available >= bytes - file_bytes + reserve;
-        let Some(bytes) = [step, position.end()]
-            .into_iter()
-            .find(|&bytes| fits(bytes))
-        else {
+        let room = |purpose| self.0.allocation.lock().room(limits, available, purpose);
+        let needed = position.end() - file_bytes;
+        if needed > room(purpose) {
             return Err(self.no_space(group.class));
-        };
+        }
+        if needed > room(Purpose::NewVersion) {
+            self.0.allocation.lock().overdrawn = Some(group.class);
+        }
+        let ahead = room(Purpose::NewChunk) / GROWTH_PARTS;
+        let bytes = step.min(position.end() + ahead - ahead % u64::from(group.class.slot_bytes()));
         let reserved = self.0.device.reserve(group.into(), bytes).await;
         reserved.map_err(|error| self.failed(group.class, "grow a group", &error))?;
         self.0

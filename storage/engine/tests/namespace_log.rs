@@ -216,3 +216,36 @@ async fn scrubs_and_reads_find_damage_of_a_block_that_is_also_in_memory() {
     let read = chunk.engine.read(chunk.key, ReadVersion::Committed, 0, 1);
     assert!(matches!(read.await, Err(EngineError::ChunkCorrupt { .. })));
 }
+
+/// E8 and NL7: the free slots of another size class are of no use to the log.
+#[tokio::test(start_paused = true)]
+async fn the_log_gets_space_that_files_do_not_and_the_disk_is_then_reported_as_full() {
+    const RESERVE: u64 = 4 << 20;
+    let config = EngineConfig {
+        reserve_bytes: RESERVE,
+        preallocate_bytes: 64 << 20,
+        ..config()
+    };
+    let mut chunk = Chunk::new(config).await;
+    let (engine, device) = (chunk.engine.clone(), chunk.device.clone());
+    let leave = async |bytes| {
+        device.set(Faults {
+            available_bytes: Some(bytes),
+            ..Faults::default()
+        });
+        engine.measure_space().await;
+    };
+    // This group has 32 MiB, of which one slot is used.
+    put(&engine, key(1), 1, 0, &pattern(1, 100_000)).await;
+    leave(RESERVE).await;
+    assert!(!engine.space().is_low());
+    chunk.append(100).await;
+    chunk.verify().await;
+    engine.measure_space().await;
+    assert_eq!(engine.space().capacity_bytes, engine.space().used_bytes);
+    leave(100 * RESERVE).await;
+    assert!(!engine.space().is_low());
+    leave(RESERVE + (512 << 10)).await;
+    let refused = apply(&engine, key(2), 1, write_at(0, b"x"), b"x").await;
+    assert!(matches!(refused, Err(EngineError::NoSpace { .. })));
+}

@@ -377,3 +377,18 @@ fn files_can_be_removed_from_a_full_cluster_whose_log_has_grown() {
         change().map_err(|error| error.to_string())
     });
 }
+
+#[test]
+fn the_log_alone_does_not_fill_a_small_disk() {
+    let cluster = Cluster::up(&["--storage", "1"]);
+    cluster.dev(&["down"]).expect_ok("dev down");
+    cluster.configure("storage-1", "capacity_bytes", "33554432");
+    cluster.dev_up(&[]).expect_ok("dev up");
+    let flags = rustix::fs::XattrFlags::empty();
+    for byte in (0..=u8::MAX).cycle().take(1000) {
+        rustix::fs::setxattr(cluster.mount(), "user.a", &[byte; 40_000], flags)
+            .expect("there is space");
+        // The server looks at the length of its log only now and then.
+        wait::pause(Duration::from_millis(10));
+    }
+}

@@ -271,9 +271,8 @@ impl Inner {
         let class = SizeClass::of_chunk(request.key.chunk, shape.length);
         let class = class.expect("the shape was checked against the largest class");
         let purpose = match old {
+            _ if types::stored_namespace::is_log(request.key.chunk.inode) => Purpose::NamespaceLog,
             Some(old) if old.slot().position().group.class >= class => Purpose::NewVersion,
-            // Otherwise no file could be removed from a full cluster (protocol NL7).
-            _ if types::stored_namespace::is_log(request.key.chunk.inode) => Purpose::NewVersion,
             _ => Purpose::NewChunk,
         };
         let slot = self.slots.allocate(class, purpose).await?;
