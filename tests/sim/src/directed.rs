@@ -3,6 +3,7 @@
 
 pub mod coded;
 pub mod layers;
+pub mod moves;
 
 use std::time::Duration;
 

@@ -105,7 +105,10 @@ fn with_replicas(count: u32) -> Goal {
     }
 }
 
-async fn ask<M: Rpc>(world: &World, request: &M::Request) -> Result<M::Response, String> {
+pub(crate) async fn ask<M: Rpc>(
+    world: &World,
+    request: &M::Request,
+) -> Result<M::Response, String> {
     let answer = world
         .mgmtd
         .call::<M>(request, world.context.env.now() + COMMAND_LIMIT)
@@ -115,7 +118,7 @@ async fn ask<M: Rpc>(world: &World, request: &M::Request) -> Result<M::Response,
 
 /// Waits until no job is active, every target serves, and the disks have no other targets than the
 /// map.
-async fn until_idle(world: &World) -> Result<(), String> {
+pub(crate) async fn until_idle(world: &World) -> Result<(), String> {
     let env = &world.context.env;
     let end = env.now() + JOB_LIMIT;
     loop {

@@ -126,7 +126,7 @@ pub const CODE_MISTAKES: [Mistake; 3] = [
     Mistake::RebuildFromStaleMember,
 ];
 
-/// Old faults that only one of hundreds or thousands of seeds shows.
+/// Old faults that thousands of seeds can miss. `directed::moves` finds them.
 pub const RARE_MISTAKES: [Mistake; 2] = [Mistake::ResyncOldTarget, Mistake::ReportDeletionEarly];
 
 /// The result of a run.

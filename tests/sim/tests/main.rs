@@ -228,7 +228,16 @@ fn every_planted_mistake_with_files_is_found() {
 }
 
 #[test]
-#[ignore = "the suite `simulation` runs it"]
-fn every_rare_planted_mistake_is_found() {
-    find(sim::RARE_MISTAKES, Load::Chunks, 10_000);
+fn an_old_target_is_not_resynced_and_its_deletion_survives_a_loss_of_power() {
+    let failure = |mistake| {
+        (1..=4).find_map(|seed| sim::directed::moves::interrupted_deletion(seed, mistake).err())
+    };
+    assert_eq!(failure(None), None);
+    for (mistake, expected) in sim::RARE_MISTAKES
+        .into_iter()
+        .zip(["is resynced", "not idle"])
+    {
+        let found = failure(Some(mistake)).unwrap_or_default();
+        assert!(found.contains(expected), "{mistake:?}: {found}");
+    }
 }
