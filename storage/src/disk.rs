@@ -92,7 +92,8 @@ impl Claim<'_> {
         self.disk.engine.as_ref().is_ok_and(|engine| {
             let (space, claimed) = (engine.space(), self.disk.claimed.load(Ordering::Relaxed));
             let reserve = RESERVE_BYTES.max(space.capacity_bytes / 16);
-            space.used_bytes.saturating_add(claimed + reserve) < space.capacity_bytes
+            !space.is_refusing
+                && space.used_bytes.saturating_add(claimed + reserve) < space.capacity_bytes
         })
     }
 }

@@ -252,8 +252,9 @@ impl Allocator {
         self.take_at(position).then_some(position)
     }
 
-    /// Removes the empty groups, except one small group of each class, and returns them.
-    pub(crate) fn take_empty_groups(&mut self) -> Vec<GroupId> {
+    /// Removes the empty groups and returns them. With `keeps_one`, a small group of each class
+    /// stays.
+    pub(crate) fn take_empty_groups(&mut self, keeps_one: bool) -> Vec<GroupId> {
         let mut retired = Vec::new();
         for (&class, entry) in &mut self.classes {
             let empty = entry.by_free.range((SLOTS_PER_GROUP, 0)..);
@@ -262,7 +263,7 @@ impl Allocator {
                 let group: Option<&Group> = entry.groups.get(number);
                 group.is_some_and(|group| group.file_bytes <= KEPT_BYTES_MAX)
             };
-            if let Some(kept) = empty.iter().position(is_small) {
+            if keeps_one && let Some(kept) = empty.iter().position(is_small) {
                 empty.remove(kept);
             }
             for number in empty {
@@ -381,8 +382,8 @@ mod tests {
             .iter()
             .filter(|&&position| allocator.release(position) == Released::Empty);
         assert_eq!(empties.count(), 3);
-        assert_eq!(allocator.take_empty_groups().len(), 2);
-        assert_eq!(allocator.take_empty_groups().len(), 0);
+        assert_eq!(allocator.take_empty_groups(true).len(), 2);
+        assert_eq!(allocator.take_empty_groups(true).len(), 0);
         assert_eq!(allocator.new_group(class()).unwrap().number, 3);
         healthy(&allocator);
     }
@@ -393,9 +394,9 @@ mod tests {
         for (number, file_bytes) in [(0, KEPT_BYTES_MAX + 1), (1, KEPT_BYTES_MAX), (2, 0)] {
             allocator.add_group(group(number), file_bytes);
         }
-        assert_eq!(allocator.take_empty_groups(), [group(0), group(2)]);
+        assert_eq!(allocator.take_empty_groups(true), [group(0), group(2)]);
         allocator.set_file_bytes(group(1), KEPT_BYTES_MAX + 1);
-        assert_eq!(allocator.take_empty_groups(), [group(1)]);
+        assert_eq!(allocator.take_empty_groups(true), [group(1)]);
         healthy(&allocator);
     }
 
@@ -480,7 +481,7 @@ mod tests {
                     let position = held.swap_remove(pick % held.len());
                     allocator.release(position);
                 }
-                allocator.take_empty_groups();
+                allocator.take_empty_groups(true);
             }
             healthy(&allocator);
             prop_assert_eq!(allocator.counts().0, held.len() as u64);

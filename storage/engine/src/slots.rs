@@ -167,6 +167,8 @@ pub(crate) enum Purpose {
     NewVersion,
     /// For the log of the namespace, without which no file can be removed (protocol NL7).
     NamespaceLog,
+    /// For an image of the namespace. The old image and log will be free afterwards.
+    NamespaceImage,
 }
 
 /// All slots of one disk. Clones are the same pool.
@@ -204,7 +206,9 @@ impl Allocation {
     /// Whether one more slot is within the limit for this purpose.
     fn allows(&self, limits: &Limits, class: SizeClass, purpose: Purpose) -> bool {
         let limit = match purpose {
-            Purpose::NewChunk => self.capacity_bytes / 100 * NEW_CHUNK_PERCENT,
+            Purpose::NewChunk | Purpose::NamespaceImage => {
+                self.capacity_bytes / 100 * NEW_CHUNK_PERCENT
+            }
             Purpose::NewVersion => self.capacity_bytes,
             Purpose::NamespaceLog => limits.capacity_bytes,
         };
@@ -217,8 +221,8 @@ impl Allocation {
         let reserve = limits.reserve_bytes.load(Ordering::Relaxed);
         available.saturating_sub(match purpose {
             Purpose::NewChunk => reserve + self.capacity_bytes / 100 * (100 - NEW_CHUNK_PERCENT),
-            Purpose::NewVersion => reserve,
-            Purpose::NamespaceLog => reserve.saturating_sub(limits.records_reserve / 2),
+            Purpose::NewVersion | Purpose::NamespaceImage => reserve,
+            Purpose::NamespaceLog => limits.records_reserve / 2,
         })
     }
 }
@@ -485,14 +489,16 @@ impl SlotPool {
         self.0.health.fail(format!("cannot {action}: {error}"))
     }
 
-    /// Deletes the files of empty groups, except one small group of each class.
+    /// Deletes the files of empty groups, except one small group of each class while there is
+    /// space.
     pub(crate) async fn remove_empty_groups(&self) {
         let retired = {
             let mut allocation = self.0.allocation.lock();
             if allocation.frozen {
                 return;
             }
-            allocation.allocator.take_empty_groups()
+            let keeps_one = allocation.last_bytes.is_none();
+            allocation.allocator.take_empty_groups(keeps_one)
         };
         for group in retired {
             match self.0.device.remove(group.into()).await {

@@ -273,6 +273,7 @@ impl Inner {
         let purpose = match old {
             _ if types::stored_namespace::is_log(request.key.chunk.inode) => Purpose::NamespaceLog,
             Some(old) if old.slot().position().group.class >= class => Purpose::NewVersion,
+            _ if types::stored_namespace::owns(request.key.chunk.inode) => Purpose::NamespaceImage,
             _ => Purpose::NewChunk,
         };
         let slot = self.slots.allocate(class, purpose).await?;
