@@ -85,7 +85,7 @@ messages! {
 }
 
 /// Decodes a body as one of the messages.
-pub fn read(which: u8, body: &[u8]) {
+pub fn read(which: u16, body: &[u8]) {
     let which = usize::from(which) % (READERS.len() + RAFT_MESSAGES);
     match READERS.get(which) {
         Some(reader) => reader(body),
@@ -95,17 +95,13 @@ pub fn read(which: u8, body: &[u8]) {
 
 /// Initial inputs: real encodings of every message.
 pub fn seeds() -> Vec<Vec<u8>> {
+    let seed = |which: usize, sample: Vec<u8>| [&which.to_le_bytes()[..2], &sample[..]].concat();
     let mut seeds = Vec::new();
-    for (which, samples) in (0..).zip(SAMPLES) {
-        seeds.extend(
-            samples()
-                .into_iter()
-                .map(|sample| [vec![which], sample].concat()),
-        );
+    for (which, samples) in SAMPLES.iter().enumerate() {
+        seeds.extend(samples().into_iter().map(|sample| seed(which, sample)));
     }
-    let first = u8::try_from(READERS.len()).unwrap_or(u8::MAX);
     for (which, sample) in mgmtd::fuzzing::raft_samples() {
-        seeds.push([vec![first + which], sample].concat());
+        seeds.push(seed(READERS.len() + usize::from(which), sample));
     }
     seeds
 }

@@ -10,8 +10,8 @@ fuzz_target!(
         penstock_fuzz::write_seeds(messages::seeds());
     },
     |data: &[u8]| {
-        if let Some((&which, body)) = data.split_first() {
-            messages::read(which, body);
+        if let Some((&which, body)) = data.split_first_chunk() {
+            messages::read(u16::from_le_bytes(which), body);
         }
     }
 );
