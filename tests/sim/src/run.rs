@@ -126,7 +126,8 @@ pub const CODE_MISTAKES: [Mistake; 3] = [
     Mistake::RebuildFromStaleMember,
 ];
 
-/// Old faults that thousands of seeds can miss. `directed::moves` finds them.
+/// Old faults that thousands of seeds can miss. A test of the managers' plans finds the first, and
+/// `directed::moves` the second.
 pub const RARE_MISTAKES: [Mistake; 2] = [Mistake::ResyncOldTarget, Mistake::ReportDeletionEarly];
 
 /// The result of a run.

@@ -228,16 +228,11 @@ fn every_planted_mistake_with_files_is_found() {
 }
 
 #[test]
-fn an_old_target_is_not_resynced_and_its_deletion_survives_a_loss_of_power() {
+fn the_deletion_of_an_old_target_survives_a_loss_of_power() {
     let failure = |mistake| {
         (1..=4).find_map(|seed| sim::directed::moves::interrupted_deletion(seed, mistake).err())
     };
     assert_eq!(failure(None), None);
-    for (mistake, expected) in sim::RARE_MISTAKES
-        .into_iter()
-        .zip(["is resynced", "not idle"])
-    {
-        let found = failure(Some(mistake)).unwrap_or_default();
-        assert!(found.contains(expected), "{mistake:?}: {found}");
-    }
+    let found = failure(Some(Mistake::ReportDeletionEarly)).unwrap_or_default();
+    assert!(found.contains("not idle"), "{found}");
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use types::{
     chain::Chain,
-    id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, RequestId, TargetId},
+    id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, JobId, RequestId, TargetId},
     rpc::mgmtd::{DiskReport, ResyncReport, TargetReport},
     status::StatusCode,
     target::{LocalState, PublicState},
@@ -20,6 +20,7 @@ use super::*;
 use crate::state::{
     apply::apply,
     command::{Action, Asked, Command, Location, Registration},
+    jobs::Move,
 };
 
 const TIMES: LeaseTimes = LeaseTimes {
@@ -206,6 +207,27 @@ async fn a_restart_within_the_lease_is_seen_by_its_first_heartbeat() {
         .unwrap();
     world.decide();
     assert_eq!(world.states(), [Serving; 3]);
+}
+
+/// Checks protocol OP3. Only a busy scheduler leaves the old target in its chain for so long.
+#[tokio::test(start_paused = true)]
+async fn the_old_target_of_a_move_is_not_resynced() {
+    for (mistake, state) in [(None, Offline), (Some(Mistake::ResyncOldTarget), Syncing)] {
+        let mut world = World::settled();
+        *world.table.timers.lock() = ChainTimers::new(mistake);
+        world.at(300).report(2, LocalState::Offline).unwrap();
+        world.confirm().decide();
+        let moving = Move {
+            job: JobId(1),
+            old: Some(TargetId(2)),
+            new: TargetId(3),
+        };
+        world.cluster.jobs.moves.insert(CHAIN, moving);
+        world.at(400).report(2, LocalState::Online).unwrap();
+        let changed = world.plan().observation.chains;
+        let planned = changed.first().and_then(|it| it.state_of(TargetId(2)));
+        assert_eq!(planned.unwrap_or(world.states()[1]), state);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Moments in the move of a replica that thousands of random runs can miss (protocol OP3 and OP4).
+//! A moment in the move of a replica that thousands of random runs can miss (protocol OP4).
 
 use std::time::Duration;
 
@@ -8,9 +8,7 @@ use net::{Gone, LinkFaults};
 use types::{
     id::NodeId,
     job::{Goal, Scope},
-    routing::RoutingInfo,
     rpc::mgmtd::StartJob,
-    target::PublicState,
 };
 
 use crate::{
@@ -30,7 +28,7 @@ const DELETED: Duration = Duration::from_secs(6);
 /// Drains a node. Its disk hangs while it deletes its last target, and then it loses its power.
 ///
 /// # Errors
-/// If an old target is resynced, or stays on the disk for ever.
+/// If an old target stays on the disk for ever.
 pub fn interrupted_deletion(seed: u64, mistake: Option<Mistake>) -> Result<(), String> {
     runtime(seed).block_on(async {
         let env = Env::seeded_with(seed, mistake);
@@ -52,18 +50,10 @@ pub fn interrupted_deletion(seed: u64, mistake: Option<Mistake>) -> Result<(), S
 async fn drain(env: &Env, world: &mut World) -> Result<(), String> {
     until_idle(world).await?;
     ask::<StartJob>(world, &Goal::Drain(Scope::node(DRAINED))).await?;
-    let (mut maps, mut has_returned) = (world.routing.subscribe(), false);
-    let emptied = maps.wait_for(|map| {
-        let states = old_states(map);
-        let is_back = |it| !matches!(it, PublicState::Serving | PublicState::Offline);
-        has_returned = states.iter().copied().any(is_back);
-        has_returned || states.is_empty()
-    });
+    let mut maps = world.routing.subscribe();
+    let emptied = maps.wait_for(|map| map.targets.values().all(|it| it.node != DRAINED));
     if env.timeout(LIMIT, emptied).await.is_err() {
         return Err("the drain does not end".to_owned());
-    }
-    if has_returned {
-        return Err("an old target is resynced".to_owned());
     }
     let host = &mut world.hosts[0];
     host.set_disk_faults(Faults {
@@ -74,10 +64,4 @@ async fn drain(env: &Env, world: &mut World) -> Result<(), String> {
     host.end(End::PowerLost, Gone::Silent);
     host.start().await?;
     until_idle(world).await
-}
-
-fn old_states(map: &RoutingInfo) -> Vec<PublicState> {
-    let old = map.targets.values().filter(|it| it.node == DRAINED);
-    old.filter_map(|it| map.chains.get(&it.chain)?.state_of(it.id))
-        .collect()
 }
