@@ -151,7 +151,12 @@ fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
         let [bytes, hedged] = ["ring_copied_bytes_total", "client_hedged_reads_won_total"]
             .map(|name| metrics::sum(admin_address, name));
         assert!(hedged < 12.0, "too few reads are left");
-        bytes - hedged * MIB as f64
+        // From memory that is not sealed, such a piece is read back for the checksum of its I/O.
+        let [buffered, unsealed] = ["transport", "unsealed"].map(|reason| {
+            let name = format!("ring_copied_bytes_total{{reason=\"{reason}\"");
+            metrics::sum(admin_address, &name)
+        });
+        bytes - hedged * MIB as f64 - buffered.min(unsealed)
     };
     for memory in memories.both() {
         let before = copied();
