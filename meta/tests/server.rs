@@ -224,7 +224,7 @@ async fn a_server_registers_serves_and_keeps_what_it_acknowledged() {
     let space = outside.ask::<StatFs>(&server, ()).await.unwrap();
     assert_eq!((space.capacity_bytes, space.free_bytes), (300, 194));
     assert_eq!(space.inode_count, 3);
-    assert_eq!(server.workers().list().len(), 13);
+    until_workers(&outside.env, server.workers(), 13).await;
     shutdown.trigger();
     server.join().await;
 
@@ -335,4 +335,13 @@ async fn a_server_with_an_emptied_store_refuses_requests_and_says_why() {
     shutdown.trigger();
     server.join().await;
     outside.shutdown.trigger();
+}
+
+/// A worker is listed only after its first step.
+async fn until_workers(env: &Env, workers: &common::worker::Workers, count: usize) {
+    let end = env.now() + Duration::from_secs(30);
+    while workers.list().len() < count {
+        assert!(env.now() < end, "{:?}", workers.list());
+        env.sleep(Duration::from_millis(10)).await;
+    }
 }

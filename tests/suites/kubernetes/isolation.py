@@ -125,7 +125,10 @@ def test_root_in_a_pod_fills_all_that_it_can_and_another_pod_works(world):
     probes = []
 
     def is_blocked():
-        probes.append(node.start_program(target, ["mkdir", f"/mnt/probe{len(probes)}"], has_rings=False))
+        probe = f"import os; print('started', flush=True); os.mkdir('/mnt/probe{len(probes)}'); os._exit(0)"
+        probes.append(node.start_program(target, [PYTHON, "-S", "-c", probe], has_rings=False))
+        # On a busy machine, the start alone can take a second.
+        probes[-1].until_logged("started")
         time.sleep(1)
         return probes[-1].process.poll() is None
 
@@ -135,7 +138,8 @@ def test_root_in_a_pod_fills_all_that_it_can_and_another_pod_works(world):
         (other / f"small{number}").write_text("small")
         (other / f"small{number}").unlink()
     took = time.monotonic() - began
-    assert reads_through_rings(world, "b", "/mnt/secret") == "of b" and probes[-1].process.poll() is None
+    assert reads_through_rings(world, "b", "/mnt/secret") == "of b"
+    assert probes[-1].process.poll() is None, f"the flood has ended within {time.monotonic() - began:.1f} s"
     writer.mount.signal_all(signal.SIGCONT)
     probes[-1].process.wait(60)
     return f"{rings.log.read_text().split()[-1]} rings; the other pod made and removed 50 files in {took:.2f} s"
