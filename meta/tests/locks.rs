@@ -7,7 +7,7 @@ use meta::{background::prune::SessionPruner, service::Namespace};
 use types::{
     id::{ClientId, InodeId, LockOwner},
     lease::Fact,
-    lock::{FileLock, LockMode, MANAGED, MANAGER},
+    lock::{BORDER, BORDER_OWNER, FileLock, LockMode, MANAGED, MANAGER},
     rpc::{
         Caller,
         meta::{
@@ -308,4 +308,39 @@ async fn a_client_that_waits_is_told_when_the_lock_is_free() {
     let own = (CLIENT, 1);
     world.lock(own, file, exclusive(range)).await.unwrap();
     assert_eq!(waits().await, Ok(true));
+}
+
+/// Checks protocol HI10.
+#[tokio::test(start_paused = true)]
+async fn the_lock_for_a_border_lasts_while_it_is_renewed_and_goes_to_the_first_waiter() {
+    let world = World::new().await;
+    world.keep_one_server();
+    let (file, env) = (world.file(ROOT, "log").await.id, &world.env);
+    let change = |client, change| world.change_lock((client, BORDER_OWNER.0), file, change);
+    let take = async |client| {
+        while let Err(code) = change(client, LockChange::Lock(BORDER)).await {
+            assert_eq!(code, StatusCode::Locked);
+        }
+        env.now()
+    };
+    take(CLIENT).await;
+    let holder = async {
+        for _ in 0..32 {
+            env.sleep(Duration::from_secs(1)).await;
+            change(CLIENT, LockChange::Lock(BORDER)).await.unwrap();
+        }
+        let released = env.now();
+        change(CLIENT, LockChange::Unlock(0, u64::MAX))
+            .await
+            .unwrap();
+        (released, take(CLIENT).await)
+    };
+    // The other client never renews the lock.
+    let ((released, again), other) = tokio::join!(holder, take(OTHER));
+    assert!((released..released + Duration::from_secs(1)).contains(&other));
+    assert!(
+        (5..8).contains(&(again - other).as_secs()),
+        "{:?}",
+        again - other
+    );
 }

@@ -4,8 +4,8 @@
 use std::{pin::pin, sync::Arc};
 
 use types::{
-    id::{InodeId, LockOwner},
-    lock::MANAGER,
+    id::InodeId,
+    lock::{BORDER_OWNER, MANAGER},
     rpc::meta::{LockChange, SetLock, SetLockRequest},
     status::Status,
     user::Identity,
@@ -18,10 +18,6 @@ use crate::{
 
 /// Everything that can be locked.
 pub(crate) const ALL: LockChange = LockChange::Unlock(0, u64::MAX);
-
-/// The owner of the lock for the border between two chunks. All appends of a client have the same
-/// owner, and take turns with `OpenFile::border`.
-pub(crate) const BORDER_OWNER: LockOwner = LockOwner(u64::MAX);
 
 /// The maximum number of attempts to release a lock. Each attempt lasts for the whole time limit of
 /// a request.

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore};
 use types::{
     id::InodeId,
     inode::Inode,
-    lock::{FileLock, LockMode},
+    lock::{BORDER_OWNER, FileLock, LockMode},
     rpc::meta::{AwaitLock, GetLockRequest, LockChange},
     status::{Status, StatusCode},
     user::Identity,
@@ -24,7 +24,7 @@ use types::{
 
 use crate::{
     context::Context,
-    lock_requests::{ALL, BORDER_OWNER, LockRequests},
+    lock_requests::{ALL, LockRequests},
     operation,
     reports::Reports,
     tables::{

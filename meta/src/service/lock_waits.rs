@@ -16,13 +16,13 @@ use std::{
 };
 
 use common::{env::Instant, sync::Mutex};
-use kv::Kv as _;
+use kv::{Kv as _, ReadMode, Transaction};
 use net::Router;
 use tokio::sync::Notify;
 use types::{
     id::{ClientId, InodeId},
     lease::TERM,
-    lock::{LockMode, MANAGER},
+    lock::{BORDER, BORDER_OWNER, FileLock, LockMode, MANAGER, OwnedLocks},
     rpc::{
         Caller,
         meta::{AwaitLock, GetLock, GetLockRequest, LockChange, SetLock, SetLockRequest},
@@ -48,6 +48,8 @@ const TELL_EVERY: Duration = Duration::from_millis(500);
 /// After a client was told that a lock is free, the others are told this much later. By then it has
 /// usually taken the lock, and the others continue to wait.
 const HEAD_START: Duration = Duration::from_millis(2);
+/// The lock for a border ends after so many checks without a renewal.
+const UNRENEWED_CHECKS_MAX: u32 = 5;
 
 /// The requests that wait at this server until a lock may be free, by file.
 #[derive(Debug, Default)]
@@ -61,6 +63,8 @@ struct Waiting {
     released: Notify,
     /// Locked by the request that checks whether its lock is free.
     checking: Arc<tokio::sync::Mutex<()>>,
+    /// Locked by the request that gets the lock for the border next.
+    border: tokio::sync::Mutex<()>,
 }
 
 /// One of those who wait. The last one removes the entry.
@@ -110,6 +114,9 @@ impl Namespace {
         deadline: Instant,
         request: &SetLockRequest,
     ) -> Result<(), MetaError> {
+        if (request.owner, request.change) == (BORDER_OWNER, LockChange::Lock(BORDER)) {
+            return Box::pin(self.lock_border(caller, deadline, request)).await;
+        }
         let mut asked = BTreeSet::from([caller.client]);
         while let Err(error) = self.run::<SetLock>(caller, deadline, request).await {
             let is_freed = match error {
@@ -133,6 +140,64 @@ impl Namespace {
             self.lock_waits.released(request.inode);
         }
         Ok(())
+    }
+
+    /// Takes or renews the lock for the border of two chunks (protocol HI10). Requests wait in a
+    /// queue. Otherwise a client that appends all the time would take the lock again before the
+    /// others learn that it was free.
+    async fn lock_border(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        request: &SetLockRequest,
+    ) -> Result<(), MetaError> {
+        let (until, waiter) = (
+            self.end_of_wait(deadline),
+            self.lock_waits.enter(request.inode),
+        );
+        let holder = LockHolder {
+            inode: request.inode,
+            client: caller.client,
+            owner: BORDER_OWNER,
+        };
+        let mut turn = waiter.waiting.border.try_lock().ok();
+        if turn.is_none() {
+            // A renewal must not wait.
+            let held = store::lock::load(&mut *self.kv.begin(), holder).await?;
+            if held.ranges().is_empty() {
+                turn = self
+                    .env
+                    .timeout_at(until, waiter.waiting.border.lock())
+                    .await
+                    .ok();
+            }
+        }
+        let mut next_check = self.env.now() + CHECK_EVERY;
+        loop {
+            let mut released = pin!(waiter.waiting.released.notified());
+            released.as_mut().enable();
+            match self.run::<SetLock>(caller, deadline, request).await {
+                Err(MetaError::Locked { .. }) if turn.is_some() && self.env.now() < until => {}
+                Err(error) => {
+                    return Err(self
+                        .make_final::<SetLock>(caller, deadline, request, error)
+                        .await);
+                }
+                Ok(()) => return Ok(()),
+            }
+            let _released = self.env.timeout_at(next_check, released).await.is_ok();
+            if self.env.now() >= next_check {
+                self.run_own(deadline, move |txn, _| Box::pin(age_border(txn, holder)))
+                    .await?;
+                next_check = self.env.now() + CHECK_EVERY;
+            }
+        }
+    }
+
+    /// Until when a request may wait, so that the reply arrives before the deadline of its client.
+    fn end_of_wait(&self, deadline: Instant) -> Instant {
+        let now = self.env.now();
+        now + WAIT_MAX.min(deadline.saturating_duration_since(now) / 2)
     }
 
     /// Asks the client that manages the locks of a file to store them here. Returns false if it
@@ -183,9 +248,7 @@ impl Namespace {
         deadline: Instant,
         request: &GetLockRequest,
     ) -> Result<bool, MetaError> {
-        // The reply has to arrive before the deadline of the client.
-        let now = self.env.now();
-        let until = (now + WAIT_MAX).min(now + deadline.saturating_duration_since(now) / 2);
+        let until = self.end_of_wait(deadline);
         let waiter = self.lock_waits.enter(request.inode);
         loop {
             let mut released = pin!(waiter.waiting.released.notified());
@@ -208,6 +271,24 @@ impl Namespace {
             let _released = self.env.timeout_at(next, released).await.is_ok();
         }
     }
+}
+
+/// Counts one more check in the lock for a border that `waiter` wants, or ends that lock. Each
+/// check is a commit, so the time does not count in which no renewal could have been committed
+/// either.
+async fn age_border(txn: &mut dyn Transaction, waiter: LockHolder) -> Result<(), MetaError> {
+    let found = store::lock::in_the_way(txn, waiter, &BORDER, ReadMode::Serializable).await?;
+    if let Some((holder, lock)) = found.filter(|(it, _)| it.owner == BORDER_OWNER) {
+        let mut locks = OwnedLocks::default();
+        if lock.pid < UNRENEWED_CHECKS_MAX {
+            locks.lock(FileLock {
+                pid: lock.pid + 1,
+                ..lock
+            });
+        }
+        store::lock::store(txn, holder, &locks);
+    }
+    Ok(())
 }
 
 /// The requests for locks that others may wait for.

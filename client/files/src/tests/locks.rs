@@ -149,11 +149,10 @@ async fn an_append_across_a_border_is_alone() {
         asked.iter().filter(|asked| **asked == Asked::Write).count(),
         3
     );
-    // The client that has the lock has died.
+    // Protocol HI10: nothing is written without the lock.
     fixture.world.lock().other_locks = 1;
     fixture.world.lock().length = (3 << 20) - 5;
-    let begin = fixture.files.env().now();
     let across = fixture.write_as(handle, 0, b"0123456789", options);
-    assert_eq!(across.await, Ok(10));
-    assert!(fixture.files.env().now() - begin < Duration::from_secs(3));
+    let waited = fixture.files.env().timeout(Duration::from_secs(30), across);
+    assert!(waited.await.is_err() && !fixture.asked().contains(&Asked::Write));
 }

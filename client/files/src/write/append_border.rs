@@ -4,37 +4,27 @@
 //! chunk never mix. A record that crosses a border is written with two updates, and another client
 //! could append to the new chunk between them. So each client that appends across a border, or at a
 //! border, first takes a lock at the metadata server. It lies behind all bytes that programs can
-//! lock. If the client dies, the lock ends with its session.
+//! lock. Its holder renews it, and the server ends it if that stops (protocol HI10).
 
 use std::{sync::Arc, time::Duration};
 
-use handover::HandoverRecord;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::watch;
 use types::{
-    lock::{FileLock, LockMode},
-    rpc::meta::{AwaitLock, GetLockRequest, LockChange},
+    lock::{BORDER, BORDER_OWNER},
+    rpc::meta::LockChange,
     status::{Status, StatusCode},
     user::Identity,
 };
 
 use crate::{
-    lock_requests::{BORDER_OWNER, LockRequests},
+    lock_requests::LockRequests,
     tables::{lock_table::OwnerOnFile, open_file::OpenFile},
 };
 
-/// The byte that is locked.
-const BYTE: u64 = u64::MAX;
-const LOCK: FileLock = FileLock {
-    first: BYTE,
-    last: BYTE,
-    mode: LockMode::Exclusive,
-    pid: 0,
-};
-/// If the lock is not free after this time, the client that holds it has probably died. Then the
-/// append does without the lock: it is better that one record may be split than that programs on
-/// all other hosts wait for minutes.
-const LOCK_LIMIT: Duration = Duration::from_secs(2);
-/// The pause after the metadata server could not tell when the lock is free.
+const TAKE: LockChange = LockChange::Lock(BORDER);
+/// The server ends the lock after five such periods without a renewal.
+const RENEW_EVERY: Duration = Duration::from_secs(1);
+/// The pause before the lock is requested again.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The lock that lets one client at a time append across the border of two chunks. The lock is
@@ -43,8 +33,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Border<'a> {
     locks: &'a Arc<LockRequests>,
     pub(crate) file: &'a OpenFile,
-    /// Set while the lock is held, or may be.
-    lock: Option<(OwnedMutexGuard<()>, HandoverRecord)>,
+    /// Set once the lock is requested. It tells the task that keeps the lock whether it was
+    /// granted.
+    is_held: Option<watch::Sender<bool>>,
 }
 
 impl<'a> Border<'a> {
@@ -52,69 +43,72 @@ impl<'a> Border<'a> {
         Self {
             locks,
             file,
-            lock: None,
+            is_held: None,
         }
     }
 
     /// Takes the lock if `length` bytes at `end` need it.
     ///
     /// # Errors
-    /// When the metadata server does not answer in time.
+    /// When the lock is not granted within the time limit of the operation.
     pub(crate) async fn lock(&mut self, end: u64, length: usize) -> Result<(), Status> {
-        if self.lock.is_some() || !needs_lock(end, length, self.file.layout.chunk_size) {
+        if self.is_held.is_some() || !needs_lock(end, length, self.file.layout.chunk_size) {
             return Ok(());
         }
-        let (locks, own, holder) = (self.locks, Identity::of_client(), self.holder());
+        let (locks, holder) = (self.locks, (self.file.inode, BORDER_OWNER));
+        let (env, table) = (locks.ctx.env(), &locks.ctx.lock_table);
         let turn = self.file.border.clone().lock_owned().await;
         // A previous process may have left the lock. Then this append takes it over, unless its
         // release has begun.
-        let mut left = locks.ctx.lock_table.take_ending(holder);
-        while left.is_none() && locks.ctx.lock_table.is_ending(holder) {
-            locks.ctx.env().sleep(PAUSE).await;
-            left = locks.ctx.lock_table.take_ending(holder);
+        let mut left = table.take_ending(holder);
+        while left.is_none() && table.is_ending(holder) {
+            env.sleep(PAUSE).await;
+            left = table.take_ending(holder);
         }
-        let kept = left.unwrap_or_else(|| locks.ctx.lock_table.keep_own(holder));
-        self.lock = Some((turn, kept));
-        let until = locks.ctx.env().now() + LOCK_LIMIT;
+        let record = left.unwrap_or_else(|| table.keep_own(holder));
+        let is_held = self.is_held.insert(watch::Sender::new(false));
+        let keeping = keep(locks.clone(), holder, is_held.subscribe());
+        locks
+            .ctx
+            .background
+            .start(env, "append-border", async move {
+                keeping.await;
+                drop((turn, record));
+            });
         loop {
-            let locked = locks.change_lock(&own, holder, LockChange::Lock(LOCK));
-            match locked.await {
-                Err(status) if status.code == StatusCode::Locked => {}
-                locked => return locked,
-            }
-            if locks.ctx.env().now() >= until {
-                return Ok(());
-            }
-            let request = GetLockRequest {
-                inode: self.file.inode,
-                owner: BORDER_OWNER,
-                lock: LOCK,
-            };
-            let free = locks
-                .ctx
-                .ask_owner::<AwaitLock>(&own, self.file.inode, &request);
-            if let Ok(Err(_)) = locks.ctx.env().timeout_at(until, free).await {
-                locks.ctx.env().sleep(PAUSE).await;
+            match locks
+                .change_lock(&Identity::of_client(), holder, TAKE)
+                .await
+            {
+                Err(status) if status.code == StatusCode::Locked => env.sleep(PAUSE).await,
+                taken => return taken.map(|()| is_held.send_modify(|it| *it = true)),
             }
         }
-    }
-
-    fn holder(&self) -> OwnerOnFile {
-        (self.file.inode, BORDER_OWNER)
     }
 }
 
-impl Drop for Border<'_> {
-    fn drop(&mut self) {
-        if let Some(lock) = self.lock.take() {
-            let (locks, holder) = (self.locks.clone(), self.holder());
-            let background = &self.locks.ctx.background;
-            background.start(self.locks.ctx.env(), "append-border", async move {
-                locks.release(holder, LockChange::Unlock(BYTE, BYTE)).await;
-                drop(lock);
-            });
+/// Renews the lock until its append has ended, and then releases it. One task does both, so that no
+/// renewal follows the release.
+async fn keep(locks: Arc<LockRequests>, holder: OwnerOnFile, mut is_held: watch::Receiver<bool>) {
+    if is_held.changed().await.is_ok() {
+        while locks
+            .ctx
+            .env()
+            .timeout(RENEW_EVERY, is_held.changed())
+            .await
+            .is_err()
+        {
+            if let Err(status) = locks
+                .change_lock(&Identity::of_client(), holder, TAKE)
+                .await
+            {
+                tracing::warn!(inode = %holder.0, %status, "cannot renew the lock of an append, so appends of other clients may split it");
+            }
         }
     }
+    locks
+        .release(holder, LockChange::Unlock(BORDER.first, BORDER.last))
+        .await;
 }
 
 /// Whether one chunk ends at this offset and the next one begins.

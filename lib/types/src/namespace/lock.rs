@@ -19,6 +19,19 @@ pub const MANAGED: FileLock = FileLock {
     pid: 0,
 };
 
+/// The owner of the lock for appends across the border of two chunks (protocol HI10). The appends
+/// of one client take turns.
+pub const BORDER_OWNER: LockOwner = LockOwner(u64::MAX);
+
+/// That lock. No process holds it, so the server uses `pid` to count the seconds for which another
+/// client has waited since it was taken or renewed.
+pub const BORDER: FileLock = FileLock {
+    first: u64::MAX,
+    last: u64::MAX,
+    mode: LockMode::Exclusive,
+    pid: 0,
+};
+
 /// Whether other owners can lock the same range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockMode {
