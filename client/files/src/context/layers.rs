@@ -232,12 +232,20 @@ impl Context {
         file: &'a OpenFile,
         failed: Option<&Outdated>,
     ) -> Result<Top<'a>, Status> {
-        match file.top().filter(|_| failed.is_none()) {
-            Some(top) => Ok(top),
+        let top = match file.top().filter(|_| failed.is_none()) {
+            Some(top) => top,
             None => Box::pin(self.thaw(file, failed))
                 .await
-                .map_err(Status::refused),
+                .map_err(Status::refused)?,
+        };
+        if let Some(layers) = &top.layers {
+            // A client with a grant gets the capability for a layer only through its file.
+            self.client
+                .storage
+                .use_layers(layers)
+                .map_err(Status::refused)?;
         }
+        Ok(top)
     }
 
     async fn thaw<'a>(
