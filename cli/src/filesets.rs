@@ -8,6 +8,7 @@ mod trash;
 
 use std::{
     io,
+    os::unix::ffi::OsStrExt as _,
     path::{Component, Path, PathBuf},
     time::Duration,
 };
@@ -35,7 +36,7 @@ pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};
 const PROGRESS_EVERY: Duration = Duration::from_secs(3);
 
 fn connect(env: &Env) -> Filesets {
-    Filesets::new(env, ioctl::Mounts)
+    Filesets::new(env, ioctl::Mounts(env.clone()))
 }
 
 /// Makes a path absolute, without symbolic links and `..`. Its last names need not exist.
@@ -90,6 +91,23 @@ fn shown(name: impl AsRef<[u8]>) -> String {
         }
     };
     text.chars().map(escape).collect()
+}
+
+/// Adds a path to an object of JSON. One that is not UTF-8 also gets a field with its exact bytes.
+fn with_path(mut object: serde_json::Value, path: &Path) -> serde_json::Value {
+    object["path"] = path.to_string_lossy().into();
+    if path.to_str().is_none() {
+        object["path_bytes"] = path.as_os_str().as_bytes().into();
+    }
+    object
+}
+
+/// Waits for work that Ctrl-C leaves half done. `advice` says how to go on then.
+async fn unless_interrupted<T>(work: impl Future<Output = T>, advice: &str) -> anyhow::Result<T> {
+    tokio::select! {
+        done = work => Ok(done),
+        Ok(()) = tokio::signal::ctrl_c() => anyhow::bail!("interrupted; {advice}"),
+    }
 }
 
 /// Prints a result in one of its forms.

@@ -4,10 +4,13 @@
 //! Each request is about one directory and does a bounded amount of work. This module repeats them
 //! until a whole tree is done.
 
+mod diff;
+mod restore;
 mod snapshots;
 mod trash;
 
 use std::{
+    collections::VecDeque,
     ffi::OsStr,
     fmt,
     os::unix::ffi::OsStrExt as _,
@@ -21,14 +24,19 @@ use types::{
     codec,
     fileset::FilesetInfo,
     fileset::{Conversion, Destination},
+    rpc::Rpc as _,
     rpc::meta::{
-        AtDirectory, FilesetChange, GetConversion, GetFileset, RemoveFileset, SetConversion,
-        SetFileset, TrashRequest,
+        AtDirectory, DiffSnapshots, FilesetChange, GetConversion, GetFileset, ListSnapshots,
+        ListTrash, PageAt, RemoveFileset, SetConversion, SetFileset,
     },
     status::{Status, StatusCode},
 };
 
-pub use self::{snapshots::CloneOptions, trash::TrashRestored};
+pub use self::{
+    restore::SnapshotRestored,
+    snapshots::CloneOptions,
+    trash::{TrashOptions, TrashRun},
+};
 
 /// A request about a directory, as a program passes it to a mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,19 +50,64 @@ pub struct FilesetRequest {
 }
 
 impl FilesetRequest {
-    /// Returns a secret that stands for the directory in the next request for a clone.
+    /// Returns a secret that stands for the file or directory in the next request for a clone.
     pub const NAME_SOURCE: u16 = 0;
-    /// The size of the argument of the ioctl. It begins with the request, and afterwards with a
-    /// `Result<Vec<u8>, Status>`.
+    /// The size of the argument of the ioctl. It begins with `KernelChecks` and the request, and
+    /// afterwards with a `Result<Vec<u8>, Status>`.
     pub const IOCTL_BYTES: usize = (16 << 10) - 8;
     /// The type and the number of the ioctl.
-    pub const IOCTL: (u8, u8) = (b'p', 0xf5);
+    pub const IOCTL: (u8, u8) = (b'p', 0xf6);
+
+    /// Whether the request can change anything.
+    pub fn is_change(&self) -> bool {
+        let reads = [
+            Self::NAME_SOURCE,
+            GetFileset::METHOD,
+            GetConversion::METHOD,
+            ListSnapshots::METHOD,
+            DiffSnapshots::METHOD,
+            ListTrash::METHOD,
+        ];
+        !reads.contains(&self.method)
+    }
+}
+
+/// What the kernel has checked before an ioctl, for which it checks nothing (protocol HI4).
+///
+/// The thread first makes ordinary system calls with a reserved name in the directory. If the
+/// kernel lets one reach the mount, the mount notes that and answers ECANCELED.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KernelChecks {
+    /// The random part of the name.
+    pub secret: u128,
+    /// mkdirat(2) has arrived. So the mount point is writable, and no sandbox forbids changes.
+    pub may_change: bool,
+    /// fgetxattr(2) in the namespace `trusted` has arrived, which needs `CAP_SYS_ADMIN` on the
+    /// host.
+    pub is_root: bool,
+}
+
+impl KernelChecks {
+    const PREFIX: &str = "trusted.penstock-check-";
+
+    /// The name for both calls.
+    pub fn name(&self) -> String {
+        format!("{}{:032x}", Self::PREFIX, self.secret)
+    }
+
+    /// The secret in such a name.
+    pub fn secret_in(name: &[u8]) -> Option<u128> {
+        let digits = name
+            .strip_prefix(Self::PREFIX.as_bytes())
+            .filter(|it| it.len() == 32)?;
+        u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
+    }
 }
 
 /// How requests get to a client of the cluster.
 pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
     /// Returns the encoded response. Fails with `NotFound` or `NotDirectory` if the path leads to
-    /// no directory.
+    /// no directory. For `NAME_SOURCE`, it can also lead to a file.
     fn send<'a>(
         &'a self,
         directory: &'a Path,
@@ -176,55 +229,50 @@ impl Filesets {
     }
 }
 
-/// The path of a directory, and the name after which a page of it begins. A request about the trash
-/// has nothing else.
-type Page = TrashRequest;
-
-/// The order in which the pages of a tree are requested: all of a directory, and then the
-/// directories in it.
+/// The pages of a tree that are still to be requested. A directory comes before those in it.
 struct Pages {
     /// The length of the path of the top.
     depth: usize,
-    left: Vec<Page>,
-    /// The directories in the pages of the present one.
-    below: Vec<Vec<Vec<u8>>>,
+    left: VecDeque<PageAt>,
 }
 
 impl Pages {
-    fn new(top: Vec<Vec<u8>>) -> Self {
+    fn new(path: Vec<Vec<u8>>) -> Self {
         Self {
-            depth: top.len(),
-            left: vec![Page {
-                path: top,
-                after: Vec::new(),
-            }],
-            below: Vec::new(),
+            depth: path.len(),
+            left: [first_page(path)].into(),
         }
-    }
-
-    fn next(&mut self) -> Option<Page> {
-        self.left.pop()
-    }
-
-    /// The path of a name in a page, from the top.
-    fn path_of(&self, page: &Page, name: &[u8]) -> PathBuf {
-        joined(&with(&page.path, name)[self.depth..])
     }
 
     /// Notes the directories in a page, and the name after which the next one begins.
-    fn follow(&mut self, page: Page, directories: Vec<Vec<u8>>, next: Option<Vec<u8>>) {
-        self.below
-            .extend(directories.into_iter().map(|name| with(&page.path, &name)));
-        match next {
-            Some(after) => self.left.push(Page { after, ..page }),
-            None => self
-                .left
-                .extend(self.below.drain(..).rev().map(|path| Page {
-                    path,
-                    after: Vec::new(),
-                })),
+    fn follow(&mut self, page: PageAt, directories: &[Vec<u8>], next: Option<Vec<u8>>) {
+        self.left.extend(
+            directories
+                .iter()
+                .map(|name| first_page(with(&page.path, name))),
+        );
+        if let Some(after) = next {
+            self.left.push_front(PageAt { after, ..page });
         }
     }
+}
+
+fn first_page(path: Vec<Vec<u8>>) -> PageAt {
+    PageAt {
+        path,
+        after: Vec::new(),
+    }
+}
+
+/// How many of these items fit into one request. That is at least one.
+fn fitting<T: Serialize>(items: impl Iterator<Item = T>) -> usize {
+    // The rest is for the names of two snapshots.
+    let mut bytes = 1024;
+    let fits = |item: &T| {
+        bytes += codec::encode_body(item).len();
+        bytes <= FilesetRequest::IOCTL_BYTES
+    };
+    items.take_while(fits).count().max(1)
 }
 
 /// The directory of a path, and its last name.

@@ -25,7 +25,10 @@ mod usage;
 pub use crate::{
     client::{Client, ClientOptions, user_of_process},
     data_sets::{Arrived, Loaded, RefreshMode},
-    filesets::{CloneOptions, FilesetRequest, FilesetTransport, Filesets, TrashRestored},
+    filesets::{
+        CloneOptions, FilesetRequest, FilesetTransport, Filesets, KernelChecks, SnapshotRestored,
+        TrashOptions, TrashRun,
+    },
     granted::Granted,
     leases::{Listener, MaySend, MetaLeases, Reply, Since},
     limits::set_limits,

@@ -11,6 +11,7 @@
 mod capabilities;
 mod content;
 mod deferred;
+mod filesets;
 mod handler;
 mod interrupts;
 mod names;
@@ -41,7 +42,7 @@ use types::{
 };
 
 pub(crate) use self::capabilities::{REQUEST_BYTES, checker, unknown};
-use self::deferred::DeferredErrors;
+use self::{deferred::DeferredErrors, filesets::PassedChecks};
 use crate::{
     attr,
     core::{Core, Descriptor},
@@ -150,6 +151,7 @@ pub(crate) struct Adapter {
     core: Arc<Core>,
     runtime: Handle,
     groups: GroupCache,
+    checks: PassedChecks,
     deferred: Arc<DeferredErrors>,
     background_max: u16,
     locks: LockScope,
@@ -164,6 +166,7 @@ impl Adapter {
             core,
             runtime: Handle::current(),
             groups: GroupCache::default(),
+            checks: PassedChecks::default(),
             background_max: options.background_max,
             locks: options.locks,
         })

@@ -3,7 +3,8 @@
 //! The kernel may reach a removed directory by a name that it still caches, although another client
 //! has put a new directory in its place. Such a program gets `Stale`, and the kernel looks the path
 //! up again. To a program that had the removed directory before, as its current directory or
-//! through an open descriptor, the directory still exists and is empty.
+//! through an open descriptor, the directory still exists and is empty. That does not hold in a
+//! removed snapshot, because `rsync --delete` would then empty its copy.
 
 pub(crate) mod access;
 mod failed_lookups;
@@ -11,6 +12,7 @@ mod last_known;
 mod names;
 mod replaced;
 mod short_reads;
+mod temporary_files;
 mod virtual_files;
 mod write_back;
 
@@ -37,6 +39,7 @@ pub(crate) use self::failed_lookups::FailedLookup;
 use self::{
     last_known::{Known, LastKnown},
     replaced::Repeating,
+    temporary_files::TemporaryFiles,
     virtual_files::is_virtual,
 };
 use crate::{
@@ -74,6 +77,9 @@ pub(crate) struct Core {
     /// How long the kernel uses names and attributes if there are no leases.
     has_leases: bool,
     pub(crate) repeating: Repeating,
+    pub(crate) temporary: TemporaryFiles,
+    /// See `MountOptions::history`.
+    pub(crate) has_history: bool,
 }
 
 impl Core {
@@ -116,6 +122,8 @@ impl Core {
             space: LastKnown::default(),
             has_leases: options.cache,
             repeating: Repeating::default(),
+            temporary: TemporaryFiles::default(),
+            has_history: options.history,
         }
     }
 
@@ -218,7 +226,16 @@ impl Core {
             return None;
         }
         let found = self.files.cached_name(directory, name)?;
-        Some(found.map(|it| (it.value, it.since)))
+        Some(
+            found
+                .filter(|it| self.shows(&it.value))
+                .map(|it| (it.value, it.since)),
+        )
+    }
+
+    /// Whether a lookup may find an inode.
+    fn shows(&self, inode: &Inode) -> bool {
+        self.has_history || !inode.is_in_snapshot()
     }
 
     /// How long the kernel may use a name of an inode.

@@ -18,6 +18,8 @@ pub struct MountOptions {
     pub suid: bool,
     /// Whether programs can be run from here.
     pub exec: bool,
+    /// Whether `.snapshots` and the commands for snapshots, clones and the trash can be used.
+    pub history: bool,
     /// Which programs locks (fcntl, flock) apply to.
     pub locks: LockScope,
     /// What close(2) waits for.
@@ -79,6 +81,7 @@ impl Default for MountOptions {
             allow_other: None,
             suid: false,
             exec: true,
+            history: true,
             locks: LockScope::Cluster,
             close: CloseWait::ForOthers,
             is_synchronous: false,
@@ -121,7 +124,7 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 27] = [
+const OPTIONS: [(&str, Option<&str>, &str); 28] = [
     ("ro", None, "read-only (default with a read-only key)"),
     ("rw", None, "files can be changed, if the key allows it"),
     (
@@ -152,6 +155,11 @@ const OPTIONS: [(&str, Option<&str>, &str); 27] = [
     ("nosuid", None, "the setuid bit has no effect (default)"),
     ("exec", None, "programs can be run (default)"),
     ("noexec", None, "programs cannot be run"),
+    (
+        "nohistory",
+        None,
+        "hides `.snapshots`, and refuses the commands for snapshots, clones and the trash",
+    ),
     ("nodev", None, "device nodes cannot be used (always so)"),
     (
         "atime",
@@ -307,6 +315,7 @@ impl MountOptions {
             "nosuid" => self.suid = false,
             "exec" => self.exec = true,
             "noexec" => self.exec = false,
+            "nohistory" => self.history = false,
             "local_locks" => self.locks = LockScope::Mount,
             "sync_on_close" => self.close = CloseWait::Always,
             "sync" => self.is_synchronous = true,

@@ -279,17 +279,11 @@ pub enum MetaError {
     /// ENOENT
     #[error("the trash does not have this name; its time may be over, or the fileset has no trash")]
     NotInTrash,
-    /// EPERM
-    #[error(
-        "the directory `{name}` (inode {inode}) {what}, which a restore would drop; restore the paths beside and below it instead"
-    )]
+    /// EBUSY: a restore leaves a name as it is (protocol HI3).
+    #[error("{reason}")]
     NotRestorable {
-        /// Its name.
-        name: String,
-        /// The directory.
-        inode: InodeId,
-        /// What it is.
-        what: &'static str,
+        /// Why.
+        reason: &'static str,
     },
     /// EAGAIN at the time limit
     #[error("{what}")]
@@ -441,7 +435,7 @@ impl MetaError {
             Self::OwnSnapshotsDirectory => StatusCode::Exists,
             Self::NoSnapshot => StatusCode::NotFound,
             Self::NotInTrash => StatusCode::NotFound,
-            Self::NotRestorable { .. } => StatusCode::NotPermitted,
+            Self::NotRestorable { .. } => StatusCode::Conflict,
             Self::InProgress { .. } => StatusCode::InProgress,
             Self::ChainAway { .. } => StatusCode::ChainAway,
             Self::TooNew(_) => StatusCode::Unsupported,

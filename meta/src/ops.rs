@@ -9,6 +9,7 @@
 pub mod acl;
 pub mod attributes;
 pub mod backups;
+pub(crate) mod batch;
 mod counting;
 pub mod data_sets;
 pub mod files;
@@ -209,7 +210,8 @@ async fn prepare(
 /// The input of an operation besides its request. It is the same in every attempt of one request.
 #[derive(Debug)]
 pub struct Context<'a> {
-    /// Only for planted mistakes. Operations get times and random numbers from the other fields.
+    /// Only for planted mistakes and the duration of batches. Operations get times and random
+    /// numbers from the other fields.
     pub env: &'a common::env::Env,
     /// The client and the user that sent the request.
     pub caller: &'a Caller,
@@ -356,7 +358,7 @@ impl Context<'_> {
 
 /// Refuses the requests of operators and movers if they come from others.
 fn check_superuser(ctx: &Context<'_>) -> Result<(), MetaError> {
-    if ctx.identity().uid == 0 {
+    if ctx.identity().is_root() {
         return Ok(());
     }
     Err(MetaError::NotPermitted {

@@ -1,14 +1,16 @@
 //! Filesets, snapshots, clones and the trash (protocol VO, SN, CL and TS).
 
+mod batches;
 mod mistakes;
 mod model;
 mod plain;
 mod real;
+mod restores;
 mod walks;
 
 use std::{path::Path, time::Duration};
 
-use client::CloneOptions;
+use client::{CloneOptions, TrashOptions};
 use common::env::Mistake;
 use types::{
     fileset::Schedule,
@@ -44,6 +46,13 @@ async fn lab_with(mistake: Option<Mistake>) -> Real {
     }
     write(&real, 0, 10).await;
     real
+}
+
+fn since(since_ns: u64) -> TrashOptions {
+    TrashOptions {
+        since_ns: Some(since_ns),
+        with_temporary: false,
+    }
 }
 
 async fn write(real: &Real, index: u32, length: u32) {
@@ -118,13 +127,10 @@ async fn owners_take_snapshots_and_cannot_remove_those_of_root() {
         umask: 0,
     };
     assert_eq!(
-        root.world
-            .run_as::<Mkdir>(&user(8), mkdir.clone())
-            .await
-            .map(drop),
+        root.world.run_as::<Mkdir>(&user(7), mkdir).await.map(drop),
         refused
     );
-    root.world.run_as::<Mkdir>(&user(7), mkdir).await.unwrap();
+    owner.create_snapshot(top, b"own").await.unwrap();
     assert_eq!(code(owner.remove_snapshot(top, b"root").await), refused);
     assert_eq!(code(other.remove_snapshot(top, b"own").await), refused);
     assert_eq!(
@@ -150,10 +156,14 @@ async fn owners_take_snapshots_and_cannot_remove_those_of_root() {
         ),
         refused
     );
-    root.world
-        .run_as::<Rmdir>(&user(7), named(parent, "own"))
-        .await
-        .unwrap();
+    assert_eq!(
+        root.world
+            .run::<Rmdir>(named(parent, "own"))
+            .await
+            .map(drop),
+        refused
+    );
+    owner.remove_snapshot(top, b"own").await.unwrap();
     assert_eq!(code(owner.remove(top).await), Err(StatusCode::NotEmpty));
 }
 
@@ -200,6 +210,7 @@ async fn a_comparison_names_what_has_changed() {
         real.world.file(lab, name).await;
     }
     filesets.create_snapshot(top, b"one").await.unwrap();
+    real.wait(DELAY).await;
     write(&real, 1, 5).await;
     real.world.unlink(lab, "gone").await.unwrap();
     real.world
@@ -215,6 +226,7 @@ async fn a_comparison_names_what_has_changed() {
             .await
             .unwrap();
         let expected = [
+            (".", Difference::Changed),
             ("file", Difference::Changed),
             ("gone", Difference::Removed),
             ("new", Difference::Added),
@@ -343,7 +355,7 @@ async fn the_top_of_a_trash_is_removed_only_into_an_outer_one() {
     assert_eq!(remove().await, Ok(()));
     assert_eq!(
         real.filesets()
-            .restore_trash(top, None, drop)
+            .restore_trash(top, TrashOptions::default(), drop)
             .await
             .unwrap()
             .restored,
@@ -371,7 +383,7 @@ async fn each_restore_of_a_name_brings_back_an_earlier_removal() {
     }
     for inode in removed.into_iter().rev() {
         real.filesets()
-            .restore_trash(Path::new("/lab/out"), None, drop)
+            .restore_trash(Path::new("/lab/out"), TrashOptions::default(), drop)
             .await
             .unwrap();
         assert_eq!(real.find("/lab/out").await.unwrap().id, inode);

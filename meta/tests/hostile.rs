@@ -110,6 +110,7 @@ fn cases(subject: &Subject) -> Vec<Case> {
             parent: directory,
             name: b"third".to_vec(),
             hold,
+            is_temporary: false,
         }),
         Case::of::<Rmdir>(named(directory, "inner")),
     ]);

@@ -20,10 +20,10 @@ use crate::{
     support::{ROOT, World, named},
 };
 
-const READ: Duration = Duration::from_millis(20);
+pub(crate) const READ: Duration = Duration::from_millis(20);
 const ITEMS: u32 = 250;
 
-async fn world(read: Duration, shard_items: usize) -> (World, SimulatedDb) {
+pub(crate) async fn world(read: Duration, shard_items: usize) -> (World, SimulatedDb) {
     let env = Env::seeded(1);
     let database = SimulatedDb::new(
         &env,

@@ -183,6 +183,10 @@ impl Transaction for ThreadedTransaction {
         self.0.batch_size(most)
     }
 
+    fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
     async fn get_range(
         &mut self,
         range: KeyRange,

@@ -637,6 +637,7 @@ pub(crate) fn unlink(parent: InodeId, name: &str) -> UnlinkRequest {
         parent,
         name: name.into(),
         hold: None,
+        is_temporary: false,
     }
 }
 

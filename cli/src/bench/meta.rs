@@ -346,6 +346,7 @@ impl Work for Worker {
                     parent,
                     name,
                     hold: None,
+                    is_temporary: false,
                 };
                 self.meta.call::<Unlink>(&self.identity, &request).await?;
             }

@@ -1,6 +1,10 @@
 //! The arguments of these commands.
 
-use std::{ffi::OsString, path::PathBuf};
+use std::{
+    ffi::OsString,
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
 
 use clap::{Args as ClapArgs, Subcommand};
 
@@ -70,9 +74,15 @@ pub(super) enum SnapshotVerb {
         from: OsString,
         /// Compare it with this snapshot instead of the present.
         to: Option<OsString>,
+        /// Print the names unchanged, and end each with a null byte instead of a newline.
+        #[arg(long, short = '0', conflicts_with = "json")]
+        null: bool,
     },
     /// Give a file or directory the content that it has in a snapshot. Takes another snapshot
     /// first.
+    ///
+    /// Only what differs is changed. What programs change meanwhile, and what you may not change,
+    /// stays and is listed, with the exit code 1. Run an interrupted restore again.
     Restore {
         /// What is restored. It need not exist any more.
         path: PathBuf,
@@ -140,14 +150,21 @@ pub(super) enum TrashVerb {
         #[arg(default_value = ".")]
         directory: PathBuf,
     },
-    /// Bring a path back, with what was removed below it. This replaces no file.
+    /// Bring a path back, with what was removed together with it. This replaces no file.
+    ///
+    /// Removals belong together if one user has made them with no pause above 10 s. For a directory
+    /// that exists, this lists such runs, and you choose with --since. The exit code is 1 if
+    /// something could not be restored.
     Restore {
         /// A file or directory that was removed, or a directory that has lost some.
         path: PathBuf,
-        /// Restore what was removed within this time [default: from an hour before the path was
-        /// removed, or the last hour].
-        #[arg(long, value_name = "TIME", value_parser = units::parse_time)]
-        since: Option<u64>,
+        /// Restore all that was removed below it since then, like 10min or 2027-01-31T08:00:00Z.
+        #[arg(long, value_name = "TIME", value_parser = parse_since)]
+        since: Option<Since>,
+        /// Also restore the files that programs removed just after writing them. An old journal can
+        /// damage its database.
+        #[arg(long)]
+        temporary: bool,
     },
     /// Delete what was removed below a directory for good.
     Empty {
@@ -231,4 +248,17 @@ fn parse_trash(text: &str) -> Result<u64, String> {
         "off" => Ok(0),
         time => units::parse_time(time),
     }
+}
+
+/// A moment in the past.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Since {
+    Ago(Duration),
+    At(SystemTime),
+}
+
+fn parse_since(text: &str) -> Result<Since, &'static str> {
+    let ago = units::seconds(text).map(|it| Since::Ago(Duration::from_secs(it)));
+    ago.or(humantime::parse_rfc3339(text).ok().map(Since::At))
+        .ok_or("write a duration like 10min, or a time in UTC like 2027-01-31T08:00:00Z")
 }

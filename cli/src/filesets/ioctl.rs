@@ -1,11 +1,12 @@
 //! Sends requests to the mount that a directory lies in.
 
-use std::path::Path;
+use std::{os::fd::OwnedFd, path::Path};
 
-use client::{FilesetRequest, FilesetTransport};
+use client::{FilesetRequest, FilesetTransport, KernelChecks};
+use common::env::Env;
 use futures::future::BoxFuture;
 use rustix::{
-    fs::{Mode, OFlags},
+    fs::{AtFlags, Mode, OFlags},
     io::Errno,
     ioctl::{self, Opcode, Updater, opcode},
 };
@@ -20,10 +21,12 @@ const COMMAND: Opcode =
     opcode::read_write::<Argument>(FilesetRequest::IOCTL.0, FilesetRequest::IOCTL.1);
 /// `FUSE_SUPER_MAGIC`. Other file systems could take the command for one of their own.
 const FUSE: u64 = 0x6573_5546;
+/// How often a request is sent if the mount has forgotten its checks.
+const ATTEMPTS: usize = 5;
 
 /// All mounts of this machine.
 #[derive(Debug)]
-pub(super) struct Mounts;
+pub(super) struct Mounts(pub(super) Env);
 
 impl FilesetTransport for Mounts {
     fn send<'a>(
@@ -31,40 +34,79 @@ impl FilesetTransport for Mounts {
         directory: &'a Path,
         request: FilesetRequest,
     ) -> BoxFuture<'a, Result<Vec<u8>, Status>> {
-        let directory = directory.to_owned();
+        let (directory, secret) = (directory.to_owned(), self.0.random_u128());
         Box::pin(async move {
-            let answer = tokio::task::spawn_blocking(move || ask(&directory, &request)).await;
+            let answer =
+                tokio::task::spawn_blocking(move || ask(&directory, &request, secret)).await;
             answer.map_err(|error| Status::new(StatusCode::Internal, error.to_string()))?
         })
     }
 }
 
-fn ask(directory: &Path, request: &FilesetRequest) -> Result<Vec<u8>, Status> {
-    let failed = |error| explain(directory, error);
-    let opened = rustix::fs::open(
-        directory,
-        OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .map_err(failed)?;
+fn ask(path: &Path, request: &FilesetRequest, secret: u128) -> Result<Vec<u8>, Status> {
+    let failed = |error| explain(path, error);
+    let kind = match request.method {
+        // The open of a fifo would wait.
+        FilesetRequest::NAME_SOURCE => OFlags::NONBLOCK,
+        _ => OFlags::DIRECTORY,
+    };
+    let opened = rustix::fs::open(path, kind | OFlags::CLOEXEC, Mode::empty()).map_err(failed)?;
     if u64::try_from(rustix::fs::fstatfs(&opened).map_err(failed)?.f_type) != Ok(FUSE) {
         return Err(failed(Errno::NOTTY));
     }
-    let (encoded, mut argument) = (
-        codec::encode_body(request),
-        [0; FilesetRequest::IOCTL_BYTES],
-    );
-    let start = argument.get_mut(..encoded.len());
-    start
-        .ok_or_else(|| failed(Errno::NAMETOOLONG))?
-        .copy_from_slice(&encoded);
+    for _ in 0..ATTEMPTS {
+        let checks = pass_checks(&opened, request, secret).map_err(|error| match error {
+            Errno::ACCESS | Errno::PERM => {
+                let message = format!("this needs the permission to write to {}", path.display());
+                Status::new(StatusCode::AccessDenied, message)
+            }
+            error => failed(error),
+        })?;
+        match send(&opened, &codec::encode_body(&(checks, request))) {
+            Err(Errno::AGAIN) => {}
+            answer => return answer.map_err(failed)?,
+        }
+    }
+    Err(failed(Errno::AGAIN))
+}
+
+/// Shows the mount what the kernel allows this thread.
+fn pass_checks(
+    opened: &OwnedFd,
+    request: &FilesetRequest,
+    secret: u128,
+) -> Result<KernelChecks, Errno> {
+    let mut checks = KernelChecks {
+        secret,
+        may_change: request.is_change(),
+        is_root: false,
+    };
+    let name = checks.name();
+    if checks.may_change {
+        match rustix::fs::mkdirat(opened, &name, Mode::empty()) {
+            Err(Errno::CANCELED) => {}
+            Err(error) => return Err(error),
+            // This is another file system.
+            Ok(()) => {
+                return rustix::fs::unlinkat(opened, &name, AtFlags::REMOVEDIR)
+                    .and(Err(Errno::NOTTY));
+            }
+        }
+    }
+    checks.is_root = rustix::fs::fgetxattr(opened, &name, &mut [0_u8; 0]) == Err(Errno::CANCELED);
+    Ok(checks)
+}
+
+fn send(opened: &OwnedFd, encoded: &[u8]) -> Result<Result<Vec<u8>, Status>, Errno> {
+    let mut argument = [0; FilesetRequest::IOCTL_BYTES];
+    argument
+        .get_mut(..encoded.len())
+        .ok_or(Errno::NAMETOOLONG)?
+        .copy_from_slice(encoded);
     // SAFETY: FUSE reads and writes as many bytes as the command says, which is the size of the
     // argument. All their values are valid.
-    unsafe { ioctl::ioctl(&opened, Updater::<COMMAND, Argument>::new(&mut argument)) }
-        .map_err(failed)?;
-    codec::split_body(&argument)
-        .map_err(|_| failed(Errno::NOTTY))?
-        .0
+    unsafe { ioctl::ioctl(opened, Updater::<COMMAND, Argument>::new(&mut argument)) }?;
+    Ok(codec::split_body(&argument).map_err(|_| Errno::NOTTY)?.0)
 }
 
 fn explain(directory: &Path, error: Errno) -> Status {
@@ -73,8 +115,13 @@ fn explain(directory: &Path, error: Errno) -> Status {
         Errno::NOTDIR => (StatusCode::NotDirectory, "is no directory".to_owned()),
         Errno::NOTTY | Errno::NOSYS => (
             StatusCode::Unsupported,
-            "is not in a mount of Penstock that knows snapshots".to_owned(),
+            "is no file or directory in a mount of this release of Penstock".to_owned(),
         ),
+        Errno::OPNOTSUPP => (
+            StatusCode::Unsupported,
+            "is in a mount with the option `nohistory`".to_owned(),
+        ),
+        Errno::ROFS => (StatusCode::ReadOnly, "is in a read-only mount".to_owned()),
         Errno::ACCESS => (
             StatusCode::AccessDenied,
             "may not be read by you".to_owned(),

@@ -2,6 +2,7 @@
 
 use std::{
     ffi::OsStr,
+    io::{self, Write as _},
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
 };
@@ -11,11 +12,13 @@ use serde_json::{Value, json};
 use types::{
     fileset::{FilesetInfo, SNAPSHOTS, Schedule, SnapshotInfo},
     rpc::meta::{Difference, FilesetChange},
+    user::Identity,
 };
 
 use super::{
     args::{SnapshotArgs, SnapshotVerb},
-    change_settings, connect, failed, report, resolve, shown, with_progress,
+    change_settings, connect, failed, report, resolve, shown, unless_interrupted, with_path,
+    with_progress,
 };
 use crate::out;
 
@@ -75,7 +78,15 @@ pub(crate) async fn run(
             directory,
             from,
             to,
-        } => diff(env, &resolve(directory)?, from, to.as_deref(), *json).await,
+            null,
+        } => {
+            let format = match (json, null) {
+                (true, _) => Format::Json,
+                (_, true) => Format::Null,
+                _ => Format::Lines,
+            };
+            diff(env, &resolve(directory)?, from, to.as_deref(), format).await
+        }
         SnapshotVerb::Restore { path, snapshot } => {
             restore(env, &resolve(path)?, snapshot, *json).await
         }
@@ -142,6 +153,8 @@ async fn list(env: &Env, top: &Path, is_json: bool) -> anyhow::Result<()> {
     let row = |it: &SnapshotInfo| {
         let by = if it.is_scheduled {
             "the schedule".to_owned()
+        } else if it.creator == Identity::UNPRIVILEGED_ROOT {
+            "user 0, unprivileged".to_owned()
         } else {
             format!("user {}", it.creator)
         };
@@ -152,48 +165,98 @@ async fn list(env: &Env, top: &Path, is_json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// How differences are printed.
+#[derive(Clone, Copy)]
+enum Format {
+    Lines,
+    Null,
+    /// One object in each line, so that no reader has to wait for the end.
+    Json,
+}
+
 async fn diff(
     env: &Env,
     directory: &Path,
     from: &OsStr,
     to: Option<&OsStr>,
-    is_json: bool,
+    format: Format,
 ) -> anyhow::Result<()> {
-    let mut all = Vec::new();
+    let mut printed = Ok(());
     let found = |path: PathBuf, difference, is_directory| {
-        if is_json {
-            return all.push(json!({"path": path.to_string_lossy(), "difference": difference, "is_directory": is_directory}));
-        }
         let sign = match difference {
-            Difference::Added => '+',
-            Difference::Removed => '-',
-            Difference::Changed => 'M',
+            Difference::Added => "+ ",
+            Difference::Removed => "- ",
+            Difference::Changed => "M ",
         };
-        out::say(&format!(
-            "{sign} {}{}",
-            shown(path.as_os_str().as_bytes()),
-            if is_directory { "/" } else { "" }
-        ));
+        let name = [
+            path.as_os_str().as_bytes(),
+            if is_directory { b"/" } else { b"" },
+        ]
+        .concat();
+        match format {
+            Format::Lines => out::say(&format!("{sign}{}", shown(name))),
+            Format::Json => {
+                let fields = json!({"difference": difference, "is_directory": is_directory});
+                out::say(&with_path(fields, &path).to_string());
+            }
+            Format::Null if printed.is_ok() => {
+                printed = io::stdout().write_all(&[sign.as_bytes(), &name, b"\0"].concat())
+            }
+            Format::Null => {}
+        }
     };
     connect(env)
         .diff(directory, from.as_bytes(), to.map(OsStr::as_bytes), found)
         .await
         .map_err(failed("compare", directory))?;
-    if is_json { out::json(&all) } else { Ok(()) }
+    Ok(printed.and(io::stdout().flush())?)
 }
 
 async fn restore(env: &Env, path: &Path, snapshot: &OsStr, is_json: bool) -> anyhow::Result<()> {
-    let (filesets, names) = (connect(env), Mutex::new(0));
-    let restoring = filesets.restore(path, snapshot.as_bytes(), |done| *names.lock() = done);
-    let restored = with_progress(env, restoring, || {
-        format!("{} names restored", *names.lock())
-    })
-    .await;
-    let (top, before) = restored.map_err(failed("restore", path))?;
-    let line = format!(
-        "restored {}; the snapshot `{}` has what was there before",
-        path.display(),
-        shown(&before.name)
+    let (filesets, steps) = (connect(env), Mutex::new(None));
+    let restoring = filesets.restore(path, snapshot.as_bytes(), |it| *steps.lock() = Some(it));
+    let restoring = with_progress(env, restoring, || match *steps.lock() {
+        Some((made, all)) => format!("{made} of {all} changes made"),
+        None => "taking a snapshot, and comparing both".to_owned(),
+    });
+    let advice = format!(
+        "{} may be partly restored, so run the command again",
+        path.display()
     );
-    report(is_json, &json!({"before": value(&top, &before)}), &line)
+    let done = unless_interrupted(restoring, &advice)
+        .await?
+        .map_err(failed("restore", path))?;
+    let text = |path: &Path| shown(path.as_os_str().as_bytes());
+    for top in &done.without_settings {
+        out::warn(&format!(
+            "{} was a fileset or a tree, and is an ordinary directory now",
+            text(top)
+        ));
+    }
+    let mut refused = Vec::new();
+    for (path, why) in &done.refused {
+        out::warn(&format!("{} stays as it is: {}", text(path), why.message));
+        refused.push(with_path(json!({"reason": why.message}), path));
+    }
+    let line = format!(
+        "{} {}; the snapshot `{}` has what was there before",
+        if refused.is_empty() {
+            "restored"
+        } else {
+            "partly restored"
+        },
+        path.display(),
+        shown(&done.before.name)
+    );
+    report(
+        is_json,
+        &json!({"before": value(&done.top, &done.before), "refused": refused}),
+        &line,
+    )?;
+    anyhow::ensure!(
+        refused.is_empty(),
+        "{} names were not restored",
+        refused.len()
+    );
+    Ok(())
 }

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use client::CloneOptions;
+use client::{CloneOptions, TrashOptions};
 use pyo3::prelude::*;
 use types::{
     fileset::{Schedule, SnapshotInfo},
@@ -136,10 +136,21 @@ impl Filesets {
 
     /// Returns the snapshot that has what was there before.
     fn restore(&self, py: Python<'_>, path: &[u8], name: &[u8]) -> PyResult<Snapshot> {
-        let (_, before) = self.run(py, path, async |it, path| {
+        let done = self.run(py, path, async |it, path| {
             it.restore(&path, name, drop).await
         })?;
-        Ok(snapshot(before))
+        if let Some((first, why)) = done.refused.first_key_value() {
+            let message = format!(
+                "{}; all but {} names were restored",
+                why.message,
+                done.refused.len()
+            );
+            return Err(path_error(
+                &Status::new(why.code, message),
+                first.as_os_str().as_bytes(),
+            ));
+        }
+        Ok(snapshot(done.before))
     }
 
     fn clone(
@@ -176,17 +187,27 @@ impl Filesets {
         Ok(all)
     }
 
-    /// Returns the numbers of restored and of skipped names.
+    /// Returns the fields of `TrashRestored`.
     fn restore_trash(
         &self,
         py: Python<'_>,
         path: &[u8],
         since_ns: Option<u64>,
-    ) -> PyResult<(u64, u64)> {
+    ) -> PyResult<(u64, u64, u64, u64, bool)> {
         let done = self.run(py, path, async |it, path| {
-            it.restore_trash(&path, since_ns, drop).await
+            let options = TrashOptions {
+                since_ns,
+                with_temporary: false,
+            };
+            it.restore_trash(&path, options, drop).await
         })?;
-        Ok((done.restored, done.skipped))
+        Ok((
+            done.restored,
+            done.refused,
+            done.unselected,
+            done.temporary,
+            done.may_be_incomplete,
+        ))
     }
 
     fn empty_trash(&self, py: Python<'_>, path: &[u8]) -> PyResult<()> {

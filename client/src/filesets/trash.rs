@@ -1,4 +1,4 @@
-//! The trash (protocol TS3).
+//! The trash (protocol TS3, HI2).
 
 use std::path::{Path, PathBuf};
 
@@ -7,25 +7,44 @@ use types::{
     fileset::Trashed,
     inode::FileKind,
     rpc::meta::{
-        AtDirectory, EmptyTrash, ListTrash, RestoreTrash, RestoreTrashRequest, Restored, TrashPage,
-        TrashRequest,
+        AtDirectory, EmptyTrash, ListTrash, PageAt, RestoreTrash, TrashPage, TrashRestored,
+        TrashSelection, TrashWanted,
     },
     status::{Status, StatusCode},
 };
 
-use super::{Filesets, Pages};
+use super::{Filesets, Pages, first_page, joined, with};
 
-/// `rm -rf` removes a directory after its content. What was removed this long before it comes back
-/// with it.
-const TOGETHER_NS: u64 = 3600 * 1_000_000_000;
+/// A longer pause ends a run of removals.
+const PAUSE_NS: u64 = 10_000_000_000;
 
-/// What a restore has done.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct TrashRestored {
-    /// The names that are back.
-    pub restored: u64,
-    /// Those that stay in the trash, because they are taken or the caller lacks a right.
-    pub skipped: u64,
+/// Removals of one user without a long pause, such as those of one `rm -r`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct TrashRun {
+    /// The user.
+    pub user: u32,
+    /// The time of the first one, in nanoseconds since 1970.
+    pub first_ns: u64,
+    /// The time of the last one.
+    pub last_ns: u64,
+    /// Their number.
+    pub names: u64,
+}
+
+/// What comes back below a path. By default that is the run of removals that has removed the path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrashOptions {
+    /// All that was removed since this time instead, in nanoseconds since 1970.
+    pub since_ns: Option<u64>,
+    /// Also temporary files. An old journal can undo transactions of its database.
+    pub with_temporary: bool,
+}
+
+/// Whether a walk enters removed directories.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Present,
+    All,
 }
 
 impl Filesets {
@@ -40,7 +59,8 @@ impl Filesets {
         path: &Path,
         found: impl FnMut(PathBuf, Trashed) + Send,
     ) -> Result<(), Status> {
-        self.walk_trash::<ListTrash>(path, found).await
+        self.walk_trash::<ListTrash>(path, Depth::Present, found)
+            .await
     }
 
     /// Removes everything below a path from the trash for good, also the earlier removals of each
@@ -53,98 +73,150 @@ impl Filesets {
         path: &Path,
         found: impl FnMut(PathBuf, Trashed) + Send,
     ) -> Result<(), Status> {
-        self.walk_trash::<EmptyTrash>(path, found).await
+        self.walk_trash::<EmptyTrash>(path, Depth::Present, found)
+            .await
     }
 
     async fn walk_trash<M>(
         &self,
         path: &Path,
+        depth: Depth,
         mut found: impl FnMut(PathBuf, Trashed) + Send,
     ) -> Result<(), Status>
     where
-        M: AtDirectory<What = TrashRequest, Response = TrashPage>,
+        M: AtDirectory<What = PageAt, Response = TrashPage>,
     {
         let (directory, start) = self.existing(path).await?;
         let mut pages = Pages::new(start);
-        while let Some(request) = pages.next() {
-            let page = unless_skipped(self.ask::<M>(directory, &request).await, &pages, &request)?;
+        while let Some(at) = pages.left.pop_front() {
+            let mut page = match self.ask::<M>(directory, &at).await {
+                Err(status) if is_skipped(&status, &pages, &at) => continue,
+                page => page?,
+            };
             for entry in page.entries {
-                found(pages.path_of(&request, &entry.name), entry);
+                if depth == Depth::All
+                    && entry.kind == FileKind::Directory
+                    && !page.directories.contains(&entry.name)
+                {
+                    page.directories.push(entry.name.clone());
+                }
+                found(joined(&with(&at.path, &entry.name)[pages.depth..]), entry);
             }
-            pages.follow(request, page.directories, page.next);
+            pages.follow(at, &page.directories, page.next);
         }
         Ok(())
     }
 
-    /// Brings a path back from the trash, with the directories above it, and with all below it that
-    /// was removed since `since_ns`. By default that is an hour before its own removal, or before
-    /// now if it still exists. No name is replaced. `progress` is called after each request.
+    /// The runs of removals below a directory, the oldest one first.
     ///
     /// # Errors
-    /// `NotFound` if the trash does not have the path; `Exists` if another file has its name;
-    /// `AccessDenied`; `QuotaExceeded`.
+    /// As `list_trash`.
+    pub async fn trash_runs(&self, path: &Path) -> Result<Vec<TrashRun>, Status> {
+        self.removals(path).await.map(runs_of)
+    }
+
+    /// The users and times of the removals below a directory. Temporary files are left out, because
+    /// a busy database would join all runs.
+    async fn removals(&self, path: &Path) -> Result<Vec<(u32, u64)>, Status> {
+        let mut all = Vec::new();
+        let found = |_, it: Trashed| {
+            all.extend((!it.is_temporary).then_some((it.removed_by, it.removed_ns)))
+        };
+        self.walk_trash::<ListTrash>(path, Depth::All, found)
+            .await?;
+        Ok(all)
+    }
+
+    /// Brings a path back from the trash, with the directories above it, and with what `options`
+    /// select below it. No name is replaced. `progress` is called after each request. An
+    /// interrupted restore is continued with the time at which its run begins (`trash_runs`).
+    ///
+    /// # Errors
+    /// `NotFound` if the trash does not have the path; `Exists` if a file has its name;
+    /// `IsDirectory` if a directory has it and no time is given; `AccessDenied`; `QuotaExceeded`.
     pub async fn restore_trash(
         &self,
         path: &Path,
-        since_ns: Option<u64>,
+        options: TrashOptions,
         mut progress: impl FnMut(TrashRestored) + Send,
     ) -> Result<TrashRestored, Status> {
         let (directory, names) = self.existing(path).await?;
-        let (mut done, mut removed_ns, mut is_directory) =
-            (TrashRestored::default(), self.env.wall().0, true);
+        let (mut done, mut own) = (TrashRestored::default(), None);
         for (depth, name) in names.iter().enumerate() {
-            let page = TrashRequest {
-                path: names[..depth].to_vec(),
-                after: Vec::new(),
-            };
-            let request = RestoreTrashRequest {
-                page,
-                name: Some(name.clone()),
-                since_ns: 0,
-            };
-            for entry in self
-                .ask::<RestoreTrash>(directory, &request)
-                .await?
-                .page
-                .entries
-            {
-                (removed_ns, is_directory) = (entry.removed_ns, entry.kind == FileKind::Directory);
-                done.restored += 1;
-            }
+            let request = (
+                first_page(names[..depth].to_vec()),
+                TrashWanted::Name(name.clone()),
+            );
+            let (mut page, part) = self.ask::<RestoreTrash>(directory, &request).await?;
+            own = page.entries.pop();
+            done.merge(part);
         }
-        let since_ns = since_ns.unwrap_or(removed_ns.saturating_sub(TOGETHER_NS));
+        let (since_ns, user) = match (own, options.since_ns) {
+            (Some(own), _) if own.kind != FileKind::Directory => return Ok(done),
+            (_, Some(since_ns)) => (since_ns, None),
+            (Some(own), None) => (
+                start_of_run(&own, self.removals(path).await?),
+                Some(own.removed_by),
+            ),
+            (None, None) => {
+                let message = "the directory exists, so give the time from which on removals are to be undone";
+                return Err(Status::new(StatusCode::IsDirectory, message));
+            }
+        };
+        let wanted = TrashWanted::Selected(TrashSelection {
+            since_ns,
+            user,
+            with_temporary: options.with_temporary,
+        });
         let mut pages = Pages::new(names);
-        while let Some(page) = pages.next().filter(|_| is_directory) {
-            let request = RestoreTrashRequest {
-                page,
-                name: None,
-                since_ns,
+        while let Some(at) = pages.left.pop_front() {
+            let (page, part) = match self
+                .ask::<RestoreTrash>(directory, &(at.clone(), wanted.clone()))
+                .await
+            {
+                Err(status) if is_skipped(&status, &pages, &at) => {
+                    // In the run of a removed directory, all directories have just come back.
+                    done.refused += u64::from(user.is_some());
+                    continue;
+                }
+                answer => answer?,
             };
-            let answer = self.ask::<RestoreTrash>(directory, &request).await;
-            let Restored { page, skipped } = unless_skipped(answer, &pages, &request.page)?;
-            done.restored += page.entries.len() as u64;
-            done.skipped += u64::from(skipped);
+            done.merge(part);
             progress(done);
-            pages.follow(request.page, page.directories, page.next);
+            pages.follow(at, &page.directories, page.next);
         }
         Ok(done)
     }
 }
 
-/// A directory below the top counts as empty if it is closed to the caller, or was removed during
-/// the walk.
-fn unless_skipped<T: Default>(
-    answer: Result<T, Status>,
-    pages: &Pages,
-    page: &TrashRequest,
-) -> Result<T, Status> {
-    match answer {
-        Err(status)
-            if page.path.len() > pages.depth
-                && matches!(status.code, StatusCode::AccessDenied | StatusCode::NotFound) =>
-        {
-            Ok(T::default())
-        }
-        answer => answer,
-    }
+/// A directory below the top is skipped if it is closed to the caller, or was removed during the
+/// walk.
+fn is_skipped(status: &Status, pages: &Pages, at: &PageAt) -> bool {
+    at.path.len() > pages.depth
+        && matches!(status.code, StatusCode::AccessDenied | StatusCode::NotFound)
+}
+
+fn runs_of(mut removals: Vec<(u32, u64)>) -> Vec<TrashRun> {
+    removals.sort_unstable();
+    let runs = removals
+        .chunk_by(|(user, time), (next_user, next)| user == next_user && next - time <= PAUSE_NS);
+    let mut runs = Vec::from_iter(runs.map(|run| TrashRun {
+        user: run[0].0,
+        first_ns: run[0].1,
+        last_ns: run[run.len() - 1].1,
+        names: run.len() as u64,
+    }));
+    runs.sort_by_key(|run| run.first_ns);
+    runs
+}
+
+/// When the run began that has removed a directory. This includes the pause before it, because the
+/// trash may have dropped the first entries of the run.
+fn start_of_run(own: &Trashed, mut removals: Vec<(u32, u64)>) -> u64 {
+    removals.push((own.removed_by, own.removed_ns));
+    let run = runs_of(removals)
+        .into_iter()
+        .rfind(|it| it.user == own.removed_by && it.first_ns <= own.removed_ns);
+    run.map_or(own.removed_ns, |it| it.first_ns)
+        .saturating_sub(PAUSE_NS)
 }

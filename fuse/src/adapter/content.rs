@@ -3,14 +3,10 @@
 use std::sync::Arc;
 
 use client::FilesetRequest;
-use files::{FileSystem, HandleId, Needs};
+use files::{Access, FileSystem, HandleId, Needs};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
-use types::{
-    codec,
-    id::{InodeId, LockOwner},
-    user::Groups,
-};
+use types::id::{InodeId, LockOwner};
 
 use super::{Adapter, replies};
 use crate::{
@@ -161,7 +157,17 @@ impl Adapter {
     }
 
     pub(super) fn flush(&self, header: Header, handle: HandleId, owner: LockOwner, reply: Reply) {
-        let work = move |core: Arc<Core>| async move { core.files.flush(handle, owner).await };
+        let inode = self.inode(header.inode);
+        let work = move |core: Arc<Core>| async move {
+            let flushed = core.files.flush(handle, owner).await;
+            if core.files.access_of(handle).is_some_and(Access::writes)
+                && let Some(place) = core.cache.inodes.name_in_fileset(inode)
+            {
+                core.temporary
+                    .closed(header.thread, place, core.env().now());
+            }
+            flushed
+        };
         self.run_empty(header, Needs::Storage, "flush", reply, work);
     }
 
@@ -243,32 +249,6 @@ impl Adapter {
         self.run(header, Needs::Storage, "copy_file_range", work);
     }
 
-    /// Passes on a request about snapshots, clones or the trash, with the rights of the program.
-    fn fileset_request(&self, header: Header, data: &[u8], size: u32, reply: Reply) {
-        let Ok((request, _)) = codec::split_body(data) else {
-            return reply.error(libc::EINVAL);
-        };
-        let (mut identity, directory) = (self.identity(header), self.inode(header.inode));
-        // The kernel has checked nothing for this request.
-        if identity.has_unknown_groups() {
-            identity.groups = Groups::default();
-        }
-        let work = move |core: Arc<Core>| async move {
-            let answer = codec::encode_body(
-                &core
-                    .files
-                    .fileset_request(&identity, directory, request)
-                    .await,
-            );
-            if answer.len() <= size as usize {
-                reply.ioctl(0, &answer)
-            } else {
-                reply.error(libc::EOVERFLOW)
-            }
-        };
-        self.run(header, Needs::Metadata, "ioctl", work);
-    }
-
     pub(super) fn lseek(&self, header: Header, arguments: &abi::fuse_lseek_in, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let Some(target) = flags::seek(arguments.whence.cast_signed()) else {
@@ -323,7 +303,7 @@ impl Adapter {
         if let [_, _, kind, number] = arguments.cmd.to_be_bytes()
             && (kind, number) == FilesetRequest::IOCTL
         {
-            return self.fileset_request(header, data, arguments.out_size, reply);
+            return self.fileset_request(header, arguments, data, reply);
         }
         let _context = self.runtime.enter();
         let (handle, command) = (HandleId(arguments.fh), arguments.cmd);

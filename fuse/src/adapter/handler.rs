@@ -244,6 +244,9 @@ impl Adapter {
     }
 
     fn getxattr(&self, header: Header, name: &[u8], size: u32, reply: Reply) {
+        if self.checks.note(header, name, |it| it.is_root = true) {
+            return reply.error(libc::ECANCELED);
+        }
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let name = name.to_vec();
         let work = move |core: Arc<Core>| async move {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use client::KernelChecks;
 use files::{HandleId, ListContent, Needs, NewMode};
 use fuse_session::{Entry, Header, Reply, abi};
 use rustix::io::Errno;
@@ -21,6 +22,9 @@ fn new_mode(mode: u32, umask: u32) -> NewMode {
 
 impl Adapter {
     pub(super) fn lookup(&self, header: Header, name: &[u8], reply: Reply) {
+        if KernelChecks::secret_in(name).is_some() {
+            return reply.error(libc::ENOENT);
+        }
         let parent = self.inode(header.inode);
         let earlier = self.deferred.take(header, parent);
         let (thread, caller) = (header.thread, self.caller(header));
@@ -120,6 +124,9 @@ impl Adapter {
     }
 
     pub(super) fn mkdir(&self, header: Header, name: &[u8], mode: u32, umask: u32, reply: Reply) {
+        if self.checks.note(header, name, |it| it.may_change = true) {
+            return reply.error(libc::ECANCELED);
+        }
         let (identity, parent, name) = self.named(header, name);
         let (entry, mode) = (name.clone(), new_mode(mode, umask));
         let work = move |core: Arc<Core>| async move {
@@ -138,8 +145,11 @@ impl Adapter {
 
     pub(super) fn unlink(&self, header: Header, name: &[u8], reply: Reply) {
         let (identity, parent, name) = self.named(header, name);
+        let (place, now) = (Name::new(parent, &name), self.core.env().now());
+        let is_temporary = self.core.temporary.has(header.thread, place, now);
         let work = move |core: Arc<Core>| async move {
-            core.unlink(&identity, Name::new(parent, &name)).await
+            core.unlink(&identity, Name::new(parent, &name), is_temporary)
+                .await
         };
         self.run_empty(header, Needs::Metadata, "unlink", reply, work);
     }
@@ -247,6 +257,7 @@ impl Adapter {
 
     pub(super) fn opendir(&self, header: Header, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
+        self.core.temporary.listed(header.thread, inode);
         let open = move |core: &Core, identity: &Identity, reply: Reply| {
             let handle = core.open_dir(identity, inode);
             if !reply.opened(handle.0, 0) {

@@ -154,7 +154,13 @@ impl Core {
                 self.in_directory(identity, parent, found).await
             }
         };
-        found.map(|found| (found.value, found.since))
+        match found? {
+            Reply { value, since } if self.shows(&value) => Ok((value, since)),
+            _ => Err(Status::new(
+                StatusCode::NotFound,
+                "this mount shows no snapshots",
+            )),
+        }
     }
 
     /// See `FileSystem::read_link`.
@@ -208,7 +214,7 @@ impl Core {
         self.add_name(identity, parent, made).await
     }
 
-    /// See `FileSystem::unlink`.
+    /// See `FileSystem::unlink_marked`.
     pub(crate) async fn unlink(
         &self,
         identity: &Identity,
@@ -216,6 +222,7 @@ impl Core {
             directory: parent,
             name,
         }: Name<'_>,
+        is_temporary: bool,
     ) -> Result<(), Status> {
         if let Some(removed) = self
             .unlink_memory(identity.uid, Name::new(parent, name))
@@ -223,7 +230,9 @@ impl Core {
         {
             return removed;
         }
-        let removed = self.files.unlink(identity, parent, name);
+        let removed = self
+            .files
+            .unlink_marked(identity, Name::new(parent, name), is_temporary);
         self.remove_name(Name::new(parent, name), removed).await
     }
 

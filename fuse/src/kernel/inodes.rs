@@ -164,6 +164,14 @@ impl InodeTable {
         }
     }
 
+    /// The last known name of an inode that may lie in a fileset, and its directory.
+    pub(crate) fn name_in_fileset(&self, inode: InodeId) -> Option<(InodeId, Box<[u8]>)> {
+        if self.cache.last_known(inode, |it, _| it.has_filesets()) == Some(false) {
+            return None;
+        }
+        self.inodes.lock().get(&inode)?.name.clone()
+    }
+
     /// Notes that a name was changed, if it is that of this inode.
     pub(crate) fn renamed(&self, inode: InodeId, from: Name<'_>, to: Name<'_>) {
         let mut table = self.inodes.lock();
@@ -249,8 +257,12 @@ impl InodeTable {
         }
     }
 
-    /// See `KnownDirectory::was_reached`. False for a directory that the kernel does not remember.
+    /// See `KnownDirectory::was_reached`. False for a directory that the kernel does not remember,
+    /// and for one in a snapshot.
     pub(crate) fn was_reached(&self, inode: InodeId, at: Instant) -> bool {
+        if self.cache.last_known(inode, |it, _| it.is_in_snapshot()) == Some(true) {
+            return false;
+        }
         if let Some(Some(since)) = self.cache.last_known(inode, |_, since| since) {
             self.saw_directory(inode, since.asked);
         }

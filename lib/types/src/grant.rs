@@ -126,6 +126,10 @@ impl Grant {
                 groups.retain(|gid| self.has_group(*gid));
                 Groups::Known(groups)
             }
+            Groups::Unprivileged(mut groups) => {
+                groups.retain(|gid| self.has_group(*gid));
+                Groups::Unprivileged(groups)
+            }
             Groups::CheckedByKernel | Groups::Among(_) => {
                 Groups::Among(self.groups.with(self.others.gid))
             }

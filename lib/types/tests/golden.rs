@@ -447,8 +447,9 @@ fn backup_messages() {
                 inodes: vec![InodeId(7), InodeId(300)],
                 expected: Some(InodeId(9)),
             }),
+            is_temporary: false,
         },
-        "01016101020207ac020109",
+        "01016101020207ac02010900",
     );
     on_the_wire(
         &meta::ChangedNames {

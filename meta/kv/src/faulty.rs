@@ -279,6 +279,10 @@ impl Transaction for FaultyTransaction {
         self.inner.batch_size(most)
     }
 
+    fn bytes(&self) -> usize {
+        self.inner.bytes()
+    }
+
     async fn get_range(
         &mut self,
         range: KeyRange,

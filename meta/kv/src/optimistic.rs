@@ -1,7 +1,7 @@
 //! The transaction that all stores use. It buffers writes, remembers reads, and passes both to its
 //! store when it commits.
 
-use std::sync::Arc;
+use std::{panic::Location, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,6 +24,9 @@ use crate::{
 const USUAL_READS: usize = 8;
 /// The fewest items that are asked of a remote store in a range that the transaction has written.
 const PAGE_MIN: usize = 16;
+
+/// A kind of batches: the place in the code that asks for their size.
+pub(crate) type Job = &'static Location<'static>;
 
 /// A version of a store.
 pub(crate) trait Snapshot: Sized + Send + Sync + 'static {
@@ -49,7 +52,7 @@ pub(crate) trait Snapshot: Sized + Send + Sync + 'static {
     }
 
     /// See `Transaction::batch_size`.
-    fn batch_size(&mut self, most: usize) -> usize {
+    fn batch_size(&mut self, _job: Job, most: usize) -> usize {
         most
     }
 }
@@ -248,8 +251,12 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
         if let Err(error) = self.take_snapshot() {
             self.fail(error);
         }
-        let snapshot = self.snapshot.as_mut();
-        snapshot.map_or(most, |snapshot| snapshot.batch_size(most))
+        let (snapshot, job) = (self.snapshot.as_mut(), Location::caller());
+        snapshot.map_or(most, |snapshot| snapshot.batch_size(job, most))
+    }
+
+    fn bytes(&self) -> usize {
+        self.writes.bytes() + self.read_bytes
     }
 
     async fn get_range(
@@ -349,7 +356,7 @@ impl<B: Backend> Transaction for OptimisticTransaction<B> {
         if self.writes.is_empty() {
             return Ok(read_version.unwrap_or_default());
         }
-        if self.writes.bytes() + self.read_bytes > limits::TRANSACTION_BYTES_MAX {
+        if self.bytes() > limits::TRANSACTION_BYTES_MAX {
             return Err(KvError::TooLarge);
         }
         let request = CommitRequest {

@@ -14,17 +14,15 @@ mod round;
 pub mod simulated;
 
 use std::{
+    collections::BTreeMap,
     fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::env::Env;
+use common::{env::Env, sync::Mutex};
 use futures::future::BoxFuture;
 
 use self::round::{RoundMember, Rounds};
@@ -34,7 +32,7 @@ use crate::{
     error::KvError,
     key::KeyRange,
     limits, metrics,
-    optimistic::{Backend, OptimisticTransaction},
+    optimistic::{Backend, Job, OptimisticTransaction},
     transaction::{CommitVersion, Kv, RangeOptions, RangePage, Transaction},
     write_buffer::Pending,
 };
@@ -160,7 +158,7 @@ struct Lane {
     priority: Priority,
     rounds: Rounds,
     /// How often the size of batches is halved (`Transaction::batch_size`).
-    halvings: AtomicU32,
+    halvings: Mutex<BTreeMap<Job, u32>>,
 }
 
 impl RemoteKv {
@@ -172,7 +170,7 @@ impl RemoteKv {
                 database: database.clone(),
                 priority,
                 rounds: Rounds::default(),
-                halvings: AtomicU32::new(0),
+                halvings: Mutex::default(),
             })
         });
         Arc::new(Self { normal, urgent })

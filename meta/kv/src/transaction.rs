@@ -210,7 +210,12 @@ pub trait Transaction: Send {
 
     /// How many items this transaction should process, if it is a batch of up to `most`. The number
     /// is halved whenever such a batch has become too old, and grows again when batches are fast.
+    /// Each place that calls this has its own number, so a fast job does not affect a slow one.
+    #[track_caller]
     fn batch_size(&mut self, most: usize) -> usize;
+
+    /// The size so far, which must not exceed `limits::TRANSACTION_BYTES_MAX`.
+    fn bytes(&self) -> usize;
 
     /// A page of a range, including the transaction's own writes, but without its versionstamped
     /// keys. In `Serializable` mode the range that the page covers is added to the read conflicts,

@@ -175,6 +175,8 @@ async fn a_batch_is_halved_until_it_is_not_too_old_and_grows_again() {
         batch.await.unwrap();
     };
     run().await;
+    // Protocol FD1: another job is not halved, and does not undo the halving.
+    assert_eq!(kv.begin().batch_size(128), 128);
     database.change(|it| it.read = Duration::from_millis(2));
     for _ in 0..3 {
         run().await;

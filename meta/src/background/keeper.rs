@@ -28,7 +28,7 @@ use types::{dentry::Name, fileset::SnapshotId, id::InodeId};
 use crate::{
     error::{MetaError, Unfilled},
     ops::{
-        Context,
+        Context, batch,
         filesets::clones,
         history::{removal, view},
     },
@@ -298,9 +298,14 @@ async fn drop_snapshot(
         return Ok(true);
     }
     snapshot::clear(txn, id);
-    let (limit, now_ns) = (txn.batch_size(BATCH), ctx.now_ns);
+    let limit = txn.batch_size(BATCH);
     ctx.queued.store(true, Ordering::Relaxed);
-    past::pass_on(txn, ctx.env, id.number, limit, now_ns).await
+    let listed = past::listed(txn, id.number, limit).await?;
+    batch::each(txn, ctx, &listed, |txn, ctx, key| {
+        Box::pin(past::pass_on(txn, ctx.env, key, ctx.now_ns))
+    })
+    .await?;
+    Ok(!listed.is_empty())
 }
 
 async fn empty_trash(
@@ -310,9 +315,7 @@ async fn empty_trash(
 ) -> Result<bool, MetaError> {
     let limit = txn.batch_size(BATCH);
     let entries = trash::list(txn, Name::new(directory, b""), limit).await?;
-    for entry in &entries {
-        removal::purge(txn, ctx, entry).await?;
-    }
+    removal::purge_some(txn, ctx, &entries).await?;
     Ok(!entries.is_empty())
 }
 

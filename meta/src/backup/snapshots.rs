@@ -174,7 +174,7 @@ impl Snapshots {
 
 /// Only the superuser may read the records: they hold the names and attributes of all users.
 pub(crate) fn check_caller(caller: &Caller) -> Result<(), MetaError> {
-    if caller.identity.uid == 0 {
+    if caller.identity.is_root() {
         return Ok(());
     }
     Err(MetaError::NotPermitted {

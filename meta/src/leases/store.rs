@@ -402,6 +402,10 @@ impl Transaction for LeasedTransaction {
         self.inner.batch_size(most)
     }
 
+    fn bytes(&self) -> usize {
+        self.inner.bytes()
+    }
+
     /// Not `async`, so that it needs no box of its own.
     fn get_range<'a: 'b, 'b>(
         &'a mut self,

@@ -92,7 +92,7 @@ pub fn set(
                 FileKind::Directory => who.may_be_member(inode.gid),
                 _ => who.is_member(inode.gid),
             };
-            if who.uid != 0 && !may_stay {
+            if !who.is_root() && !may_stay {
                 inode.mode &= !SET_GID;
             }
             inode.acls.access = acl.extended;

@@ -252,10 +252,9 @@ pub(super) async fn enter(
     save(txn, inode, &old, &new).await
 }
 
-/// Stores and counts a copy that a clone gets. A quota never refuses that (protocol CL5).
+/// Stores a copy from a snapshot, and counts it for its quota without a check (protocol CL5).
 pub(super) async fn adopt(
     txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
     inode: &mut Inode,
     directory: &Inode,
 ) -> Result<(), MetaError> {
@@ -266,7 +265,6 @@ pub(super) async fn adopt(
         LimitKind::Quota,
         limit::member(txn, directory).await?.tops.quota,
     );
-    store::server::counters::count(txn, ctx.node, 1);
     store::inode::store(txn, inode);
     save(txn, inode, &LimitMember::default(), &new).await
 }

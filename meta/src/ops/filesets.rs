@@ -7,4 +7,5 @@ mod diff;
 pub(crate) mod fill;
 pub(crate) mod restore;
 pub(crate) mod settings;
+mod side;
 mod trash;

@@ -10,7 +10,10 @@ use types::{
 
 use super::{
     Context, counting,
-    history::{membership, removal},
+    history::{
+        membership,
+        removal::{self, Removed},
+    },
 };
 use crate::{
     error::MetaError,
@@ -26,6 +29,8 @@ pub const NLINK_MAX: u32 = i32::MAX as u32;
 pub(super) enum Naming<'a> {
     /// It is not stored yet. With an empty name, it only belongs to the directory (O_TMPFILE).
     Create,
+    /// Like `Create`, outside of caches. The caller checks the quota.
+    Restore,
     /// It keeps the names that it has.
     Link,
     /// It had another name, which the caller removes or uses again.
@@ -57,7 +62,7 @@ pub(super) async fn give_name(
         inode.times.changed(ctx.now_ns);
     }
     match naming {
-        Naming::Create => {
+        Naming::Create | Naming::Restore => {
             store::server::counters::count(txn, ctx.node, 1);
             if inode.kind() == FileKind::Directory {
                 store::subdirectories::count(txn, directory.id, 1);
@@ -81,6 +86,7 @@ pub(super) async fn give_name(
         store::directory_times::raise(txn, directory.id, ctx.now_ns);
     }
     match naming {
+        Naming::Restore => counting::adopt(txn, &mut inode, directory).await?,
         Naming::Create | Naming::Link => {
             let name = Some(name).filter(|name| !name.is_empty());
             counting::enter(txn, ctx, &mut inode, directory, name).await?;
@@ -98,7 +104,7 @@ pub(super) async fn give_name(
     }
     match naming {
         // It has inherited its filesets.
-        Naming::Create => {}
+        Naming::Create | Naming::Restore => {}
         _ if !inode.has_filesets() && !directory.has_filesets() => {}
         Naming::Link => Box::pin(membership::follow(txn, ctx, &mut inode, directory, None)).await?,
         Naming::Rename { from, .. } => {
@@ -151,7 +157,14 @@ pub(super) async fn remove_directory(
     remove_name(txn, ctx, parent, name).await?;
     store::subdirectories::count(txn, parent.id, -1);
     directory.nlink = 0;
-    removal::keep_name(txn, ctx, &mut directory, Name::new(parent.id, name)).await?;
+    removal::keep_name(
+        txn,
+        ctx,
+        &mut directory,
+        Name::new(parent.id, name),
+        Removed::Plain,
+    )
+    .await?;
     detach(txn, ctx, directory);
     Ok(())
 }

@@ -7,11 +7,10 @@ use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
-    dentry::{Dentry, Name},
-    fileset::{Origin, SNAPSHOTS, SnapshotId, SnapshotInfo, SnapshotTop},
+    dentry::Dentry,
+    fileset::{BEFORE_RESTORE, Origin, SNAPSHOTS, SnapshotId, SnapshotInfo, SnapshotTop},
     inode::{FileKind, Inode, InodeData, InodeFlags},
     limit::LimitKind,
-    rpc::meta::NewName,
 };
 
 use super::{
@@ -50,19 +49,6 @@ pub(crate) async fn take(
 ) -> Result<SnapshotId, MetaError> {
     let id = top.rare.top_of.ok_or(NO_FILESET)?;
     let mut record = fileset::load(txn, id).await?.ok_or(NO_FILESET)?;
-    if let Some(quota) = store::limit::member(txn, top)
-        .await?
-        .tops
-        .get(LimitKind::Quota)
-    {
-        let most = store::limit::load(txn, quota)
-            .await?
-            .and_then(|it| it.bytes);
-        let kept = fileset::state(txn, id).await?.snapshot_bytes;
-        if let Some(most) = most.filter(|most| kept > *most && record.newest > 0) {
-            return Err(MetaError::SnapshotsTooLarge { kept, most });
-        }
-    }
     let is_overlooked = |work| {
         ctx.env.makes_mistake(match work {
             Work::Walk | Work::Sweep => Mistake::SnapshotDuringWalk,
@@ -88,19 +74,53 @@ pub(crate) async fn take(
     Ok(snapshot)
 }
 
+/// Refuses another snapshot while those of a fileset keep more than its quota allows
+/// (protocol SN10). Those of root and of its schedules are never refused. A restore is how users
+/// get rid of bad data, so its snapshot has twice the limit.
+pub(crate) async fn check_space(
+    txn: &mut dyn Transaction,
+    top: &Inode,
+    name: &[u8],
+    author: u32,
+) -> Result<(), MetaError> {
+    let quota = store::limit::member(txn, top)
+        .await?
+        .tops
+        .get(LimitKind::Quota);
+    let Some((id, quota)) = top.rare.top_of.zip(quota).filter(|_| author != 0) else {
+        return Ok(());
+    };
+    let factor = if name.starts_with(BEFORE_RESTORE.as_bytes()) {
+        2
+    } else {
+        1
+    };
+    let kept = fileset::state(txn, id).await?.snapshot_bytes;
+    match store::limit::load(txn, quota)
+        .await?
+        .and_then(|it| it.bytes)
+    {
+        Some(most)
+            if kept > most.saturating_mul(factor) && fileset::newest(txn, &[id]).await? > 0 =>
+        {
+            Err(MetaError::SnapshotsTooLarge { kept, most })
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(crate) const NO_FILESET: MetaError = MetaError::InvalidArgument {
     reason: "the directory is not the top of a fileset",
 };
 
-/// Takes a snapshot with a name. `scheduled_by` is the user whose schedule does that. Returns its
-/// directory, and `.snapshots`.
+/// Takes a snapshot with a name. `scheduled_by` is the user whose schedule does that.
 pub(crate) async fn create(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     top: &Inode,
     name: &[u8],
     scheduled_by: Option<u32>,
-) -> Result<NewName, MetaError> {
+) -> Result<SnapshotInfo, MetaError> {
     resolve::check_name(name)?;
     permission::check_owner(ctx.identity(), top)?;
     view::check_filled(top)?;
@@ -119,6 +139,8 @@ pub(crate) async fn create(
             most: SNAPSHOTS_MAX,
         });
     }
+    let creator = scheduled_by.unwrap_or(ctx.identity().author());
+    check_space(txn, top, name, creator).await?;
     let saved = Saved::of(txn, top.clone()).await?;
     let id = take(txn, ctx, top).await?;
     let origin = Origin {
@@ -126,22 +148,14 @@ pub(crate) async fn create(
         ..Origin::new(id, top.id)
     };
     let mut shown = copies::make(txn, saved, ctx.fresh, &directory, Some(&origin));
-    let (creator, is_scheduled) = (
-        scheduled_by.unwrap_or(ctx.identity().uid),
-        scheduled_by.is_some(),
-    );
     shown.rare.edit().snapshot = Some(Box::new(SnapshotTop {
         id,
         created_ns: ctx.now_ns,
         creator,
-        is_scheduled,
+        is_scheduled: scheduled_by.is_some(),
     }));
     let inode = naming::give_name(txn, ctx, shown, &directory, name, Naming::Create).await?;
-    let directory = store::inode::require(txn, directory.id, ReadMode::Snapshot).await?;
-    Ok(NewName {
-        inode,
-        directory: store::merge_content(txn, directory).await?,
-    })
+    describe(name, &inode)
 }
 
 /// The directory `.snapshots`, which the first snapshot makes.
@@ -158,8 +172,7 @@ async fn provide_directory(
         .more_inodes
         .first()
         .ok_or(MetaError::Needs(Need::Inodes(1)))?;
-    // The kernel checks the mode before it passes on a mkdir. The server decides who may take and
-    // remove snapshots.
+    // With this mode, mkdir(2) and rmdir(2) reach the server, and all users get the same error.
     let owner = Ownership {
         uid: 0,
         gid: 0,
@@ -204,23 +217,6 @@ pub(crate) async fn check_name_is_free(
     }
 }
 
-/// mkdir(2) in a directory that is read-only, which may be `.snapshots`.
-pub(crate) async fn mkdir(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    name: Name<'_>,
-) -> Result<NewName, MetaError> {
-    let directory = store::inode::require(txn, name.directory, ReadMode::Serializable).await?;
-    match directory.data {
-        InodeData::Directory { parent, .. } if directory.rare.snapshots_of.is_some() => {
-            let top =
-                resolve::directory(txn, ctx.identity(), parent, ReadMode::Serializable).await?;
-            create(txn, ctx, &top, name.name, None).await
-        }
-        _ => Err(MetaError::InSnapshot),
-    }
-}
-
 /// What users see of a directory in `.snapshots`.
 pub(crate) fn describe(name: &[u8], shown: &Inode) -> Result<SnapshotInfo, MetaError> {
     let SnapshotTop {
@@ -256,7 +252,7 @@ pub(crate) async fn remove(
     name: &[u8],
     shown: Inode,
 ) -> Result<(), MetaError> {
-    if ![0, top_of(&shown)?.creator].contains(&ctx.identity().uid) {
+    if ![0, top_of(&shown)?.creator].contains(&ctx.identity().author()) {
         return Err(MetaError::NotPermitted {
             reason: "only root and the user who has taken a snapshot can remove it",
         });

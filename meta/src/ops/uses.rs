@@ -136,6 +136,7 @@ uses! {
     RemoveSnapshot(it): false, [it.directory => Use::Change];
     ListSnapshots(it): false, [it.directory => Use::Search];
     DiffSnapshots(it): false, [it.directory => Use::Read];
+    RestoreSnapshot(it): false, [it.directory => Use::Change];
     BeginClone(it): false, [it.directory => Use::Change, it.what.source => Use::Search];
     ContinueClone(it): false, [it.directory => Use::Change];
     ListTrash(it): false, [it.directory => Use::Search];

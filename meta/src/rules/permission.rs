@@ -52,7 +52,13 @@ impl Access {
 /// AccessDenied; NotPermitted for a write to an immutable inode, also by the superuser.
 pub fn check(who: &Identity, inode: &Inode, access: Access) -> Result<(), MetaError> {
     if access == Access::WRITE && inode.is_in_snapshot() {
-        return Err(MetaError::InSnapshot);
+        // mkdir(2) cannot recognise root, and after rmdir(2) the kernel would show a snapshot as
+        // empty to the programs that are in it (protocol HI4).
+        let reason = "only `penstock snapshot` takes and removes snapshots";
+        return Err(match inode.rare.snapshots_of {
+            Some(_) => MetaError::NotPermitted { reason },
+            None => MetaError::InSnapshot,
+        });
     }
     if access == Access::WRITE && inode.flags.contains(InodeFlags::IMMUTABLE) {
         return Err(PROTECTED);
@@ -159,7 +165,7 @@ pub fn check_remove_empty(
     }
     check_unprotected(directory)?;
     check_unprotected(victim)?;
-    let owner = who.uid == 0 || who.uid == directory.uid || who.uid == victim.uid;
+    let owner = who.is_root() || who.uid == directory.uid || who.uid == victim.uid;
     if directory.mode & STICKY != 0 && !owner {
         return Err(MetaError::NotPermitted {
             reason: "the directory has the sticky bit, and neither it nor the file belongs to you",
@@ -207,7 +213,7 @@ pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: 
             mode |= SET_GID;
         }
     }
-    let outsider = who.uid != 0 && !who.is_member(gid);
+    let outsider = !who.is_root() && !who.is_member(gid);
     let runs_as_group = SET_GID | GROUP_EXECUTE;
     if kind == FileKind::File && outsider && mode & runs_as_group == runs_as_group {
         mode &= !SET_GID;
@@ -237,7 +243,7 @@ pub fn without_set_id(inode: &Inode) -> u32 {
 
 /// The mode after `who` has written to the file. The superuser does not clear the bits.
 pub fn mode_after_write(who: &Identity, inode: &Inode) -> u32 {
-    if who.uid == 0 {
+    if who.is_root() {
         inode.mode
     } else {
         without_set_id(inode)
@@ -251,7 +257,7 @@ pub fn mode_after_write(who: &Identity, inode: &Inode) -> u32 {
 pub fn chmod(who: &Identity, inode: &Inode, gid: u32, mode: u32) -> Result<u32, MetaError> {
     check_owner(who, inode)?;
     let mut mode = mode & MODE_MASK;
-    if who.uid != 0 && !who.may_be_member(gid) {
+    if !who.is_root() && !who.may_be_member(gid) {
         mode &= !SET_GID;
     }
     Ok(mode)
@@ -268,7 +274,7 @@ pub fn check_chown(
     uid: Option<u32>,
     gid: Option<u32>,
 ) -> Result<(), MetaError> {
-    if who.uid == 0 || (uid.is_none() && gid.is_none()) {
+    if who.is_root() || (uid.is_none() && gid.is_none()) {
         return Ok(());
     }
     check_owner(who, inode)?;
@@ -290,7 +296,7 @@ pub fn check_chown(
 /// # Errors
 /// NotPermitted.
 pub fn check_owner(who: &Identity, inode: &Inode) -> Result<(), MetaError> {
-    if who.uid == 0 || who.uid == inode.uid {
+    if who.is_root() || who.uid == inode.uid {
         return Ok(());
     }
     Err(MetaError::NotPermitted {
@@ -340,10 +346,10 @@ pub fn check_xattr(
                 }
                 check(who, inode, access)
             }
-            b"trusted" if who.uid != 0 => {
+            b"trusted" if !who.is_root() => {
                 refused("only the superuser can use `trusted` attributes")
             }
-            b"security" if who.uid != 0 && writes => {
+            b"security" if !who.is_root() && writes => {
                 refused("only the superuser can set `security` attributes")
             }
             b"trusted" | b"security" => Ok(()),
@@ -363,7 +369,7 @@ pub const TREE_NOTE: &[u8] = b"penstock.note";
 
 /// Whether a list of extended attributes shows this name to `who`.
 pub fn may_list_xattr(who: &Identity, name: &[u8]) -> bool {
-    name != TREE_NOTE && (who.uid == 0 || !name.starts_with(b"trusted."))
+    name != TREE_NOTE && (who.is_root() || !name.starts_with(b"trusted."))
 }
 
 #[cfg(test)]

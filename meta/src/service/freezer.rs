@@ -126,7 +126,8 @@ struct Sealed {
     /// The top, or the layer that lacks a seal.
     layer: Option<InodeId>,
     end: u64,
-    held: u64,
+    /// The bytes that its chunks hold, if they were counted.
+    held: Option<u64>,
 }
 
 impl Freezer {
@@ -144,13 +145,16 @@ impl Freezer {
         let found = self.load(files, author).await?;
         let mut sealed = self.seal(found).await?;
         for it in &mut sealed {
-            if let Some((pending, layout)) = Pending::of(&it.file)
-                .filter(|pending| pending.needs_count(&it.file))
-                .zip(it.file.layout())
-            {
-                let mut stack = it.file.stack();
-                stack.freeze(layout, pending.length);
-                it.held = chunks::held_by(&*self.chunks, &stack, layout).await?;
+            let (file, mut stack) = (&it.file, it.file.stack());
+            let counted = match Pending::of(file) {
+                Some(pending) => pending.needs_count(file).then_some(pending.length),
+                // A writer may have filled holes, and a snapshot will get no report.
+                None => (stack.top.is_some() && file.used() < file.length())
+                    .then_some(it.end.max(file.length())),
+            };
+            if let Some((length, layout)) = counted.zip(file.layout()) {
+                stack.freeze(layout, length);
+                it.held = Some(chunks::held_by(&*self.chunks, &stack, layout).await?);
             }
         }
         let (sealed, now_ns) = (&sealed, self.env.wall().0);
@@ -227,7 +231,7 @@ impl Freezer {
                 file,
                 layer: needed.map(|(layer, _)| layer),
                 end: 0,
-                held: 0,
+                held: None,
             });
         }
         if self.env.makes_mistake(Mistake::FreezeWithoutSeal) {
@@ -313,10 +317,17 @@ async fn store_frozen(
         // A writer may not have reported its holes yet, and a snapshot will get no report.
         file.flags.set(InodeFlags::HOLES_KNOWN, false);
     }
+    if pending.is_none() && writers::is_busy(txn, &file).await? {
+        // Otherwise two snapshots with other bytes would compare equal (protocol HI9).
+        file.times.changed(now_ns);
+    }
     match (pending, &mut file.data) {
-        (Some(pending), _) => pending.complete(txn, &mut file, sealed.held, now_ns),
-        (None, InodeData::File { length, .. }) if stack.top.is_some() => {
-            *length = sealed.end.max(*length)
+        (Some(pending), _) => pending.complete(txn, &mut file, sealed.held.unwrap_or(0), now_ns),
+        (None, InodeData::File { length, holes, .. }) if stack.top.is_some() => {
+            *length = sealed.end.max(*length);
+            *holes = sealed
+                .held
+                .map_or(*holes, |held| length.saturating_sub(held));
         }
         (None, _) => {}
     }

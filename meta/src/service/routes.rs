@@ -15,8 +15,9 @@ use types::{
         NoteBackup, NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet,
         PruneObjects, Publish, PublishCopy, RaiseLimits, ReadBackup, ReadDir, Recount,
         RemoveFileset, RemoveInnerTree, RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr,
-        Rename, Reserve, RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset,
-        SetLayout, SetQuota, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
+        Rename, Reserve, RestoreSnapshot, RestoreTrash, Rmdir, Run, SetAttr, SetCache,
+        SetConversion, SetFileset, SetLayout, SetQuota, SetXattr, ShareLayers, StatFs, Symlink,
+        Sync, Thaw, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -135,6 +136,7 @@ fn fileset_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .operation::<RemoveSnapshot>()
         .operation::<ListSnapshots>()
         .operation::<DiffSnapshots>()
+        .operation::<RestoreSnapshot>()
         .operation::<BeginClone>()
         .operation::<ContinueClone>()
         .operation::<ListTrash>()

@@ -79,8 +79,10 @@ impl Namespace {
         let limit = deadline.saturating_duration_since(self.env.now());
         let walking = self.env.timeout(limit, self.walking.lock()).await;
         let _walking = walking.map_err(|_| WALKING)?;
-        self.run_own(deadline, move |txn, _| Box::pin(membership::walk(txn, id)))
-            .await
+        self.run_own(deadline, move |txn, ctx| {
+            Box::pin(membership::walk(txn, ctx, id))
+        })
+        .await
     }
 
     pub(super) async fn finish_walk(
@@ -88,12 +90,21 @@ impl Namespace {
         id: FilesetId,
         deadline: Instant,
     ) -> Result<(), MetaError> {
-        while self.walk(id, deadline).await? {
-            if self.env.now() + ANSWER_TIME >= deadline {
-                return Err(WALKING);
+        let steps = async {
+            while self.walk(id, deadline).await? {
+                if self.env.now() + ANSWER_TIME >= deadline {
+                    return Err(WALKING);
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        // The background task repeats a step that this cancels (protocol FD4).
+        let left = deadline.saturating_duration_since(self.env.now());
+        let done = self
+            .env
+            .timeout(left - ANSWER_TIME.min(left / 2), steps)
+            .await;
+        done.unwrap_or(Err(WALKING))
     }
 
     pub(super) async fn begin_fileset(

@@ -1,7 +1,11 @@
 //! Random operations on two servers give what plain copies give. Afterwards, nothing is left of
 //! snapshots, clones and the trash.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::Duration,
+};
 
 use client::{CloneOptions, Filesets};
 use common::{env::Env, testing::by_effort};
@@ -369,11 +373,14 @@ impl Run {
         }
         eprintln!("restore {target} from {name}");
         self.real.world.env.sleep(Duration::from_millis(1)).await;
-        let (_, before) = self
+        let client::SnapshotRestored {
+            before, refused, ..
+        } = self
             .filesets
             .restore(path(&target), name.as_bytes(), drop)
             .await
             .unwrap();
+        assert!(refused.is_empty(), "{refused:?}");
         self.plain.snapshots.insert(
             (
                 self.plain.names[&top],
@@ -388,7 +395,34 @@ impl Run {
             .take(usize::from(is_directory(&tree[""])));
         self.plain.put(&target, kept.collect());
         self.plain.paste(&tree, &target, true);
+        self.expect(&target, tree).await;
+        self.learn_links(&target).await;
         None
+    }
+
+    /// Checks that the names of a restored file are together. A file that was unchanged also keeps
+    /// its names elsewhere, which the model cannot know without times.
+    async fn learn_links(&mut self, restored: &str) {
+        let (mut ids, mut numbers) = (BTreeMap::new(), BTreeMap::new());
+        for (rest, (number, _)) in self.plain.copy(restored) {
+            let id = self
+                .real
+                .find(&format!("{restored}{rest}"))
+                .await
+                .unwrap()
+                .id;
+            assert_eq!(*ids.entry(number).or_insert(id), id, "{rest}");
+            assert_eq!(*numbers.entry(id).or_insert(number), number, "{rest}");
+        }
+        for (path, number) in &mut self.plain.names {
+            if let Some(same) = numbers.get(&self.real.find(path).await.unwrap().id) {
+                assert_eq!(
+                    self.plain.inodes[*number as usize], self.plain.inodes[*same as usize],
+                    "{path}"
+                );
+                *number = *same;
+            }
+        }
     }
 
     /// Removes something, and brings it back.
@@ -418,7 +452,7 @@ impl Run {
             self.real.wait(Duration::from_secs(2)).await;
         }
         self.filesets
-            .restore_trash(path(&removed), Some(since_ns), drop)
+            .restore_trash(path(&removed), super::since(since_ns), drop)
             .await
             .unwrap();
         self.expect(&removed, self.plain.copy(&removed)).await;

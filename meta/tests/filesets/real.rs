@@ -59,7 +59,11 @@ impl FilesetTransport for Real {
 
 impl Real {
     pub(super) async fn new(mistake: Option<Mistake>) -> Self {
-        let world = Arc::new(World::mistaken(crate::store::open(), mistake).await);
+        Self::of(World::mistaken(crate::store::open(), mistake).await)
+    }
+
+    pub(super) fn of(world: World) -> Self {
+        let world = Arc::new(world);
         let chain = |id| Chain {
             id: ChainId(id),
             version: ChainVersion(1),
@@ -87,7 +91,7 @@ impl Real {
 
     async fn answer(&self, path: &Path, request: FilesetRequest) -> Result<Vec<u8>, StatusCode> {
         let found = self.find(path.to_str().unwrap()).await?;
-        if found.kind() != FileKind::Directory {
+        if found.kind() != FileKind::Directory && request.method != FilesetRequest::NAME_SOURCE {
             return Err(StatusCode::NotDirectory);
         }
         let (directory, world, who) = (found.id, &self.world, &self.who);
@@ -118,6 +122,7 @@ impl Real {
             RemoveSnapshot,
             ListSnapshots,
             DiffSnapshots,
+            RestoreSnapshot,
             ContinueClone,
             ListTrash,
             RestoreTrash,

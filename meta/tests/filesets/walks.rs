@@ -47,7 +47,9 @@ async fn expect_covered(real: &Real, directory: &str) {
     let id = real.find(directory).await.unwrap().id;
     real.world.unlink(id, "file").await.unwrap();
     let (filesets, file) = (real.filesets(), Path::new(directory).join("file"));
-    let restored = filesets.restore_trash(&file, None, drop).await;
+    let restored = filesets
+        .restore_trash(&file, client::TrashOptions::default(), drop)
+        .await;
     assert_eq!(restored.unwrap().restored, 1);
 }
 

@@ -71,7 +71,7 @@ messages! {
     manager::SendFilesets, manager::ClaimNode,
     meta::SetFileset, meta::GetFileset, meta::RemoveFileset, meta::ListFilesets, meta::CreateSnapshot, meta::RemoveSnapshot,
     meta::ListSnapshots, meta::DiffSnapshots, meta::BeginClone, meta::ContinueClone, meta::ProvideClone,
-    meta::ListTrash, meta::RestoreTrash, meta::EmptyTrash,
+    meta::ListTrash, meta::RestoreTrash, meta::RestoreSnapshot, meta::EmptyTrash,
     manager::SendHeartbeat, manager::WatchRouting, manager::FollowRouting, manager::ExtendClientSession,
     manager::ListClientSessions, manager::CreateChains, manager::GetSpace, manager::GetManagers,
     manager::EndClientSession, manager::AppendTable, manager::AddTarget, manager::RemoveTarget,

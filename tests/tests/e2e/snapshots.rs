@@ -119,7 +119,9 @@ pub(super) fn run_page(cluster: &Cluster, page: &str) {
 
 #[test]
 fn the_commands_of_the_page_work() {
-    run_page(&Cluster::up(&SMALL), PAGE);
+    let cluster = Cluster::up(&SMALL);
+    run_page(&cluster, PAGE);
+    run_page(&cluster, include_str!("../../../docs/use/undelete.md"));
 }
 
 #[test]
@@ -169,13 +171,14 @@ fn a_full_quota_refuses_clones() {
 fn the_trash_covers_a_whole_tree_at_once() {
     let cluster = Cluster::up(&SMALL);
     let other = SecondMount::new(&cluster);
-    let script =
-        format!(
+    let script = format!(
         "for d in $(seq 100); do mkdir -p lab/old/$d/deep; touch lab/old/$d/deep/{{1..10}}; done
         cp -r lab/old new; ln new/1/deep/1 lab/link
         penstock fileset set lab --trash 1d; rm -rf lab/old
         mv new lab & until [ -e {0}/lab/new ]; do :; done; rm -rf {0}/lab/new; wait $!
-        penstock trash restore lab > /dev/null; find lab -type f | wc -l", other.path().display());
+        penstock trash restore lab --since 1h > /dev/null; find lab -type f | wc -l",
+        other.path().display()
+    );
     assert_eq!(
         shell(&cluster.mount(), &script).lines().last(),
         Some("2001")
@@ -262,7 +265,7 @@ fn clones_outlive_their_source_and_all_space_comes_back() {
     );
     shell(
         &mount,
-        "penstock fileset set full --trash 1d; rm -rf full/*; test -z \"$(ls full)\"; penstock trash restore full",
+        "penstock fileset set full --trash 1d; rm -rf full/*; test -z \"$(ls full)\"; penstock trash restore full --since 1h",
     );
     cluster.remount();
     for clone in ["lazy", "full"] {

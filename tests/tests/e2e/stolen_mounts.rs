@@ -215,7 +215,7 @@ fn succeeding(
         CreateUnnamed: meta::CreateUnnamedRequest { parent, mode: 0o644, umask: 0, session: SessionId(7), count: 1 };
         Rename: rename(parent);
         Rename: rename(own);
-        Unlink: meta::UnlinkRequest { parent, name: name.clone(), hold: None };
+        Unlink: meta::UnlinkRequest { parent, name: name.clone(), hold: None, is_temporary: false };
     }
     done.extend(closes_with(attacker, who, inode, report).then_some("Close"));
     done
@@ -577,6 +577,7 @@ fn a_stolen_mount_cannot_end_the_session_of_another_key() {
         parent,
         name,
         hold: None,
+        is_temporary: false,
     };
     owner
         .meta::<meta::Unlink>(&root, &unlink)

@@ -570,6 +570,16 @@ impl FileSystem {
         }
     }
 
+    /// For what a file was opened. `None` if the handle is not that of an open file.
+    pub fn access_of(&self, handle: HandleId) -> Option<Access> {
+        let open = self.ctx.handles.file(handle).ok()?;
+        Some(match (open.can_read, open.can_write) {
+            (true, true) => Access::ReadWrite,
+            (false, true) => Access::Write,
+            (_, false) => Access::Read,
+        })
+    }
+
     /// Makes everything that was written to a file durable, with its length and attributes
     /// (fsync(2)).
     ///

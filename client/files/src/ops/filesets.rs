@@ -2,7 +2,7 @@
 //!
 //! A mount takes them from any program that has a directory open. So a request names no other
 //! inode: a program could otherwise reach what lies behind a directory that it may not search. For
-//! the source of a clone it shows a secret that it has got from that directory.
+//! the source of a clone it shows a secret that it has got from that file or directory.
 
 use std::path::Path;
 
@@ -61,6 +61,7 @@ impl FileSystem {
                 RemoveSnapshot,
                 ListSnapshots,
                 DiffSnapshots,
+                RestoreSnapshot,
                 ContinueClone,
                 ListTrash,
                 RestoreTrash,
@@ -136,7 +137,8 @@ impl FilesetTransport for Direct {
                 )
             };
             let inode = found.ok_or_else(missing)?;
-            if inode.kind() != FileKind::Directory {
+            if inode.kind() != FileKind::Directory && request.method != FilesetRequest::NAME_SOURCE
+            {
                 return Err(Status::new(
                     StatusCode::NotDirectory,
                     format!("{} is no directory", directory.display()),

@@ -307,6 +307,22 @@ impl FileSystem {
         parent: InodeId,
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
+        self.unlink_marked(identity, Name::new(parent, name), false)
+    }
+
+    /// Like `unlink`, and tells the trash whether the file is a temporary one (protocol HI2).
+    ///
+    /// # Errors
+    /// As `unlink`.
+    pub fn unlink_marked<'a>(
+        &'a self,
+        identity: &'a Identity,
+        Name {
+            directory: parent,
+            name,
+        }: Name<'a>,
+        is_temporary: bool,
+    ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
             // In a sticky directory, the owner of the file matters.
             self.parts
@@ -318,6 +334,7 @@ impl FileSystem {
                 parent,
                 name: name.to_vec(),
                 hold: removing.hold.clone(),
+                is_temporary,
             };
             self.change_names::<Unlink>(
                 identity,

@@ -39,10 +39,17 @@ class Trashed(NamedTuple):
 
 
 class Restored(NamedTuple):
-    """The names that have left the trash, and those that stay because they are taken or you lack a right."""
+    """How many names have left the trash, and why others stay.
+
+    `refused` ones are taken, or you lack a right. `unselected` ones were removed earlier or by other users. With
+    `may_be_incomplete`, the trash has already dropped removals from that time.
+    """
 
     restored: int
-    skipped: int
+    refused: int
+    unselected: int
+    temporary: int
+    may_be_incomplete: bool
 
 
 def _absolute(path: "StrOrBytesPath") -> bytes:
@@ -78,7 +85,10 @@ class Filesets:
         return [Difference(*it) for it in self._filesets.diff(_absolute(directory), os.fsencode(old), other)]
 
     def restore_snapshot(self, path: "StrOrBytesPath", name: str) -> Snapshot:
-        """Gives a path the content that it has in a snapshot. Returns a new snapshot with what was there before."""
+        """Gives a path the content that it has in a snapshot. Returns a new snapshot with what was there before.
+
+        If some names cannot be restored, it restores the others, and raises the `OSError` of the first one.
+        """
         return Snapshot(*self._filesets.restore(_absolute(path), os.fsencode(name)))
 
     def clone(
@@ -106,7 +116,7 @@ class Filesets:
     def restore_trash(self, path: "StrOrBytesPath", *, within: float | None = None) -> Restored:
         """Brings a path back, with what was removed below it in the last `within` seconds. This replaces no file.
 
-        By default, that time begins an hour before the path itself was removed, or an hour ago.
+        By default, what was removed together with the path comes back. A directory that exists needs `within`.
         """
         since_ns = None if within is None else max(0, time.time_ns() - int(within * 1e9))
         return Restored(*self._filesets.restore_trash(_absolute(path), since_ns))

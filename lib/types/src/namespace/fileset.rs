@@ -14,6 +14,9 @@ use crate::{
 /// (protocol SN8).
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 
+/// The beginning of the name of the snapshot that a restore takes first (protocol HI3).
+pub const BEFORE_RESTORE: &str = "before-restore-";
+
 ids! {
     /// A fileset. It comes from the inode ids, so it is never reused.
     FilesetId(u64);
@@ -224,7 +227,7 @@ pub struct SnapshotInfo {
     pub number: u64,
     /// When it was taken, in nanoseconds since 1970.
     pub created_ns: u64,
-    /// The user who can remove it, besides root.
+    /// The user who can remove it, besides root (`Identity::author`).
     pub creator: u32,
     /// The schedule has taken it, and will remove it.
     pub is_scheduled: bool,
@@ -243,4 +246,7 @@ pub struct Trashed {
     pub kind: FileKind,
     /// Its length at that time.
     pub length: u64,
+    /// A program has replaced the file, or has removed it just after writing it, as databases do
+    /// with their journals (protocol HI2).
+    pub is_temporary: bool,
 }

@@ -27,6 +27,9 @@ pub enum Groups {
     CheckedByKernel,
     /// See `Identity::of_client`.
     OfClient,
+    /// These groups, of a process with the user id 0 that lacks the privileges of the superuser, as
+    /// in most containers (protocol HI4).
+    Unprivileged(Vec<u32>),
     /// Like `CheckedByKernel`, but they can only be among these groups. A server uses this for a
     /// client with a grant. It is never sent.
     #[serde(skip)]
@@ -40,6 +43,9 @@ impl Default for Groups {
 }
 
 impl Identity {
+    /// See `author`. No user of Linux has this id.
+    pub const UNPRIVILEGED_ROOT: u32 = u32::MAX;
+
     /// The superuser.
     pub fn root() -> Self {
         Self::default()
@@ -55,11 +61,25 @@ impl Identity {
         }
     }
 
+    /// Whether this is the superuser.
+    pub fn is_root(&self) -> bool {
+        self.author() == 0
+    }
+
+    /// The number that records who has taken a snapshot or made a setting. It is the user id, but 0
+    /// only for the superuser.
+    pub fn author(&self) -> u32 {
+        match (self.uid, &self.groups) {
+            (0, Groups::Unprivileged(_)) => Self::UNPRIVILEGED_ROOT,
+            (uid, _) => uid,
+        }
+    }
+
     /// Whether the mode and the ACL of an inode give the user all of the `wanted` rights: 4 to
     /// read, 2 to write, 1 to execute or search. This is the algorithm of acl(5). The superuser has
     /// all rights.
     pub fn may(&self, inode: &Inode, wanted: u32) -> bool {
-        if self.uid == 0 {
+        if self.is_root() {
             return true;
         }
         let grants = |rights: u32| rights & wanted == wanted;
@@ -103,7 +123,8 @@ impl Identity {
 
     /// Whether the user is certainly a member of the group `gid`.
     pub fn is_member(&self, gid: u32) -> bool {
-        self.gid == gid || matches!(&self.groups, Groups::Known(groups) if groups.contains(&gid))
+        self.gid == gid
+            || matches!(&self.groups, Groups::Known(groups) | Groups::Unprivileged(groups) if groups.contains(&gid))
     }
 
     /// Whether the user may be a member of the group `gid`. Use this only for permissions that the
@@ -112,7 +133,7 @@ impl Identity {
         let is_possible = match &self.groups {
             Groups::CheckedByKernel => true,
             Groups::Among(groups) => groups.contains(gid),
-            Groups::Known(_) | Groups::OfClient => false,
+            Groups::Known(_) | Groups::Unprivileged(_) | Groups::OfClient => false,
         };
         is_possible || self.is_member(gid)
     }

@@ -53,9 +53,10 @@ pub use self::{
         ShareRequest, SyncRequest, ThawRequest,
     },
     filesets::{
-        At, AtDirectory, CloneKind, CloneProgress, CloneRequest, DiffEntry, DiffPage, DiffRequest,
-        Difference, FilesetChange, FilesetPage, FilesetsRequest, ProvideCloneRequest,
-        RestoreTrashRequest, Restored, SnapshotPage, TrashPage, TrashRequest,
+        At, AtDirectory, CloneProgress, CloneRequest, DiffEntry, DiffPage, DiffRequest, Difference,
+        FilesetChange, FilesetPage, FilesetsRequest, PageAt, ProvideCloneRequest, RestoreAction,
+        RestoreRequest, RestoreStep, SnapshotPage, TrashPage, TrashRestored, TrashSelection,
+        TrashWanted,
     },
     leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
     limits::{
@@ -303,18 +304,19 @@ methods! { Meta:
     RemoveSnapshot = 111, "meta.remove_snapshot", At<Vec<u8>> => (), by CLIENTS;
     /// A page of the snapshots of a fileset whose names follow this one.
     ListSnapshots = 112, "meta.list_snapshots", At<Vec<u8>> => SnapshotPage, by CLIENTS;
-    /// Compares a page of one directory at two times (protocol SN11).
-    DiffSnapshots = 113, "meta.diff_snapshots", At<DiffRequest> => DiffPage, by CLIENTS;
+    /// Compares pages of directories at two times (protocol SN11).
+    DiffSnapshots = 113, "meta.diff_snapshots", At<DiffRequest> => Vec<DiffPage>, by CLIENTS;
     /// Makes a clone in a directory, or begins one that takes several steps (protocol CL1).
     BeginClone = 114, "meta.begin_clone", At<CloneRequest> => CloneProgress, by CLIENTS;
     /// The next step of the clone with this id (protocol CL6).
     ContinueClone = 115, "meta.continue_clone", At<InodeId> => CloneProgress, by CLIENTS;
     /// A page of what was removed from a directory (protocol TS3).
-    ListTrash = 116, "meta.list_trash", At<TrashRequest> => TrashPage, by CLIENTS;
-    /// Gives removed files and directories their names back.
-    RestoreTrash = 117, "meta.restore_trash", At<RestoreTrashRequest> => Restored, by CLIENTS;
+    ListTrash = 116, "meta.list_trash", At<PageAt> => TrashPage, by CLIENTS;
+    /// Gives removed files and directories their names back. The reply has the entry of a single
+    /// name.
+    RestoreTrash = 117, "meta.restore_trash", At<(PageAt, TrashWanted)> => (TrashPage, TrashRestored), by CLIENTS;
     /// Like `ListTrash`, and removes the entries of the page for good.
-    EmptyTrash = 118, "meta.empty_trash", At<TrashRequest> => TrashPage, by CLIENTS;
+    EmptyTrash = 118, "meta.empty_trash", At<PageAt> => TrashPage, by CLIENTS;
     /// Like `ProvideTree`, with the content of another inner tree (protocol KU26).
     ProvideClone = 119, "meta.provide_clone", ProvideCloneRequest => InnerTree, by CLIENTS;
     /// Chooses the table to which the files of a fileset are converted, or none (protocol EC11).
@@ -322,4 +324,6 @@ methods! { Meta:
     SetConversion = 120, "meta.set_conversion", At<Option<Destination>> => (), by CLIENTS;
     /// That table, and how far the files are.
     GetConversion = 121, "meta.get_conversion", At<()> => Option<Conversion>, by CLIENTS;
+    /// Makes the first steps of a restore, at least one, and returns their number (protocol HI3).
+    RestoreSnapshot = 122, "meta.restore_snapshot", At<RestoreRequest> => usize, by CLIENTS;
 }

@@ -29,7 +29,7 @@ use crate::{
     error::KvError,
     key::KeyRange,
     limits, metrics,
-    optimistic::Snapshot,
+    optimistic::{Job, Snapshot},
     transaction::{CommitVersion, RangeOptions, RangePage, Reads},
 };
 
@@ -104,7 +104,7 @@ pub(super) struct RoundMember {
     /// The shared commit waits for this transaction.
     is_awaited: bool,
     /// See `Transaction::batch_size`.
-    is_batch: bool,
+    job: Option<Job>,
 }
 
 impl RoundMember {
@@ -131,7 +131,7 @@ impl RoundMember {
         Self {
             round,
             is_awaited: true,
-            is_batch: false,
+            job: None,
         }
     }
 
@@ -195,19 +195,14 @@ impl Drop for RoundMember {
         if self.is_awaited {
             self.round.commits.leave();
         }
-        if self.is_batch {
-            let age = self.age();
-            let change = |halvings: u32| match age {
-                _ if age >= limits::TRANSACTION_AGE_MAX => Some(HALVINGS_MAX.min(halvings + 1)),
-                _ if age < FAST_BATCH => halvings.checked_sub(1),
-                _ => None,
-            };
-            let _same = self
-                .round
-                .lane
-                .halvings
-                .fetch_update(Relaxed, Relaxed, change)
-                .is_err();
+        if let Some(job) = self.job {
+            let (age, mut all) = (self.age(), self.round.lane.halvings.lock());
+            let halvings = all.entry(job).or_default();
+            if age >= limits::TRANSACTION_AGE_MAX {
+                *halvings = HALVINGS_MAX.min(*halvings + 1);
+            } else if age < FAST_BATCH {
+                *halvings = halvings.saturating_sub(1);
+            }
         }
     }
 }
@@ -243,13 +238,13 @@ impl Snapshot for RoundMember {
         Some(Self {
             round: self.round.clone(),
             is_awaited: false,
-            is_batch: false,
+            job: None,
         })
     }
 
-    fn batch_size(&mut self, most: usize) -> usize {
-        self.is_batch = true;
-        (most >> self.round.lane.halvings.load(Relaxed)).max(1)
+    fn batch_size(&mut self, job: Job, most: usize) -> usize {
+        self.job = Some(job);
+        (most >> self.round.lane.halvings.lock().get(job).unwrap_or(&0)).max(1)
     }
 }
 

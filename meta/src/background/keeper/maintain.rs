@@ -225,19 +225,24 @@ async fn expire(
         .await?
         .map_or(0, |it| it.trash_seconds);
     let (limit, mut bytes) = (txn.batch_size(BATCH), trash::bytes(txn, id).await?);
-    let entries = trash::oldest(txn, id, limit).await?;
-    for entry in &entries {
-        let is_over = ctx.now_ns.saturating_sub(entry.shown.removed_ns) / 1_000_000_000 >= seconds;
-        if !is_over && bytes <= bytes_max {
-            return Ok(false);
-        }
-        if !is_over {
-            fileset::change_state(txn, id, |state| state.shortened_ns = ctx.now_ns).await?;
-        }
-        removal::purge(txn, ctx, entry).await?;
+    let mut entries = trash::oldest(txn, id, limit).await?;
+    let is_over = |removed_ns| ctx.now_ns.saturating_sub(removed_ns) / 1_000_000_000 >= seconds;
+    entries.retain(|entry| {
+        let goes = is_over(entry.shown.removed_ns) || bytes > bytes_max;
         bytes = bytes.saturating_sub(entry.bytes);
+        goes
+    });
+    let count = removal::purge_some(txn, ctx, &entries).await?;
+    if let Some(last) = entries[..count].last() {
+        fileset::change_state(txn, id, |state| {
+            state.dropped_ns = state.dropped_ns.max(last.shown.removed_ns);
+            if !is_over(last.shown.removed_ns) {
+                state.shortened_ns = ctx.now_ns;
+            }
+        })
+        .await?;
     }
-    Ok(entries.len() == limit)
+    Ok(count == limit || count < entries.len())
 }
 
 /// Takes the snapshot of the present period if it is missing, and removes at most one old one.
@@ -284,7 +289,7 @@ async fn keep_period(
         )
         .await?;
         ctx.has_tasks.store(true, Ordering::Relaxed);
-        all.push(snapshots::describe(period.name.as_bytes(), &made.inode)?);
+        all.push(made);
     }
     let Some((oldest, directory)) = period.oldest_extra(&all).cloned().zip(directory) else {
         return Ok(false);

@@ -125,7 +125,7 @@ async fn set_flags(
     flags: InodeFlags,
 ) -> Result<(), MetaError> {
     let is_suitable = matches!(inode.kind(), FileKind::File | FileKind::Directory);
-    if ctx.identity().uid != 0 || !is_suitable || inode.data_set.is_some() || inode.nlink == 0 {
+    if !ctx.identity().is_root() || !is_suitable || inode.data_set.is_some() || inode.nlink == 0 {
         return Err(MetaError::NotPermitted {
             reason: "only the superuser can change flags, and only of files and directories that have a name and belong to no data set",
         });
@@ -153,7 +153,7 @@ fn check_times(
     opened: bool,
 ) -> Result<(), MetaError> {
     let times = [change.atime, change.mtime];
-    if times.iter().all(Option::is_none) || who.uid == 0 || who.uid == inode.uid {
+    if times.iter().all(Option::is_none) || who.is_root() || who.uid == inode.uid {
         return Ok(());
     }
     let touched = times == [Some(SetTime::Now); 2];

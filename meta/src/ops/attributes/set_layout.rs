@@ -28,7 +28,7 @@ impl Operation for SetLayout {
         ctx: &Context<'_>,
         request: &SetLayoutRequest,
     ) -> Result<Inode, MetaError> {
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can set the layout of a directory",
             });

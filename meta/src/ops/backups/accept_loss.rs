@@ -28,7 +28,7 @@ impl Operation for AcceptLoss {
         ctx: &Context<'_>,
         request: &InodeRequest,
     ) -> Result<Inode, MetaError> {
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can accept that a file has lost data",
             });

@@ -22,7 +22,7 @@ impl Operation for ListLacking {
         ctx: &Context<'_>,
         request: &ListLackingRequest,
     ) -> Result<LackingReply, MetaError> {
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can see the paths of all users' files",
             });

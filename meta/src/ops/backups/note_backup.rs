@@ -20,7 +20,7 @@ impl Operation for NoteBackup {
         taken_ns: &u64,
     ) -> Result<(), MetaError> {
         // A time in the future would hide all later backups.
-        if ctx.identity().uid != 0 || *taken_ns > ctx.now_ns {
+        if !ctx.identity().is_root() || *taken_ns > ctx.now_ns {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can record a backup, and its time cannot be in the future",
             });

@@ -17,7 +17,8 @@ use crate::{
 
 fn check_caller(ctx: &Context<'_>) -> Result<(), MetaError> {
     let reason = "only the superuser can repair the namespace";
-    (ctx.identity().uid == 0)
+    ctx.identity()
+        .is_root()
         .then_some(())
         .ok_or(MetaError::NotPermitted { reason })
 }

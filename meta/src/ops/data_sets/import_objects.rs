@@ -32,7 +32,7 @@ use types::{
 use super::removals::{is_uploaded, note_time, require_present};
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation, check_superuser, names::unlink, naming},
+    ops::{Context, Operation, check_superuser, history::removal::Removed, names::unlink, naming},
     store,
 };
 
@@ -285,7 +285,9 @@ impl<'a> Import<'a> {
                 if self.applies {
                     self.removed_bytes += present.length() * u64::from(is_ours);
                     let name = Name::new(parent, name.as_bytes());
-                    let _held = unlink::drop_link(txn, self.ctx, present, name, None).await?;
+                    let _held =
+                        unlink::drop_link(txn, self.ctx, present, name, None, Removed::Temporary)
+                            .await?;
                 }
             }
             if self.applies {
@@ -481,7 +483,15 @@ pub(crate) async fn remove_file(
         let name = last_name(key).as_bytes();
         store::dentry::clear_unsaved(txn, file.parent, name);
         store::directory_times::raise(txn, file.parent, ctx.now_ns);
-        let _held = unlink::drop_link(txn, ctx, inode, Name::new(file.parent, name), None).await?;
+        let _held = unlink::drop_link(
+            txn,
+            ctx,
+            inode,
+            Name::new(file.parent, name),
+            None,
+            Removed::Temporary,
+        )
+        .await?;
     }
     Ok(())
 }

@@ -200,6 +200,7 @@ pub(super) async fn remove_uploaded<'a>(
                     parent,
                     name,
                     hold: None,
+                    is_temporary: false,
                 },
             )
             .await?;

@@ -5,18 +5,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    dentry::Name,
     fileset::{FilesetId, Origin, SnapshotId},
     id::InodeId,
     inode::{FileKind, Inode},
     limit::Amount,
     rpc::meta::{
-        At, BeginClone, CloneKind, CloneProgress, CloneRequest, ContinueClone, InnerTree,
-        ProvideClone, ProvideCloneRequest, ProvideTree,
+        At, BeginClone, CloneProgress, CloneRequest, ContinueClone, InnerTree, ProvideClone,
+        ProvideCloneRequest, ProvideTree,
     },
 };
 
-use super::{fill, restore, settings};
+use super::{fill, settings};
 use crate::{
     error::{MetaError, Need, Unfilled},
     ops::{
@@ -24,8 +23,7 @@ use crate::{
         files::open,
         history::{copies, membership, writers},
         naming::{self, Naming},
-        resolve::{self, NameLookup},
-        snapshots,
+        resolve, snapshots,
         trees::inner_trees,
     },
     rules::permission::{self, Access},
@@ -56,16 +54,16 @@ impl Operation for BeginClone {
         request: &At<CloneRequest>,
     ) -> Result<CloneProgress, MetaError> {
         let (parent, request, who) = (request.directory, &request.what, ctx.identity());
-        if request.owner.is_some() && who.uid != 0 {
+        if request.owner.is_some() && !who.is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only root can give a clone to another user",
             });
         }
-        let source = find_source(txn, ctx, request).await?;
-        check_destination(txn, ctx, parent, request, &source).await?;
+        let source = store::inode::require(txn, request.source, ReadMode::Serializable).await?;
+        let directory = destination(txn, ctx, parent, &request.name).await?;
         let (id, names) = (ctx.fresh, 0);
         if source.kind() != FileKind::Directory {
-            return clone_file(txn, ctx, parent, request, source)
+            return clone_file(txn, ctx, &directory, request, source)
                 .await
                 .map(|()| CloneProgress {
                     id,
@@ -73,7 +71,8 @@ impl Operation for BeginClone {
                     is_done: true,
                 });
         }
-        let is_lazy = request.kind == CloneKind::Lazy;
+        let is_lazy = !request.is_full;
+        let source = settings::directory(txn, ctx, source.id, ReadMode::Serializable).await?;
         let (mut saved, origin) = origin_of(txn, ctx, source).await?;
         let origin = Origin {
             owner: request.owner.or(origin.owner),
@@ -84,16 +83,8 @@ impl Operation for BeginClone {
         // Only now, because the new snapshot may have it.
         let directory = resolve::directory(txn, who, parent, ReadMode::Serializable).await?;
         let mut top = copies::make(txn, saved, id, &directory, Some(&origin));
-        if request.kind != CloneKind::Restore {
-            membership::begin(
-                txn,
-                ctx,
-                &mut top,
-                FilesetId(id.0),
-                &String::from_utf8_lossy(&request.name),
-            )
-            .await?;
-        }
+        let label = String::from_utf8_lossy(&request.name);
+        membership::begin(txn, ctx, &mut top, FilesetId(id.0), &label).await?;
         if is_lazy {
             drop(naming::give_name(txn, ctx, top, &directory, &request.name, Naming::Create).await?)
         } else {
@@ -107,56 +98,23 @@ impl Operation for BeginClone {
     }
 }
 
-async fn find_source(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    request: &CloneRequest,
-) -> Result<Inode, MetaError> {
-    if request.source_name.is_empty() {
-        return settings::directory(txn, ctx, request.source, ReadMode::Serializable).await;
-    }
-    Ok(
-        resolve::existing_name(txn, ctx.identity(), request.source, &request.source_name)
-            .await?
-            .inode,
-    )
-}
-
-/// Refuses what is certain to fail, before a snapshot is taken for it.
-async fn check_destination(
+/// The directory that gets the clone. This refuses what is certain to fail, before a snapshot is
+/// taken for it.
+async fn destination(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     parent: InodeId,
-    request: &CloneRequest,
-    source: &Inode,
-) -> Result<(), MetaError> {
-    let (who, is_directory) = (ctx.identity(), source.kind() == FileKind::Directory);
-    let directory = match request.kind {
-        CloneKind::Restore if request.name.is_empty() && !is_directory => {
-            return Err(MetaError::NotDirectory { inode: source.id });
-        }
-        CloneKind::Restore if request.name.is_empty() || !is_directory => {
-            let directory = resolve::directory(txn, who, parent, ReadMode::Serializable).await?;
-            permission::check(who, &directory, Access::WRITE)?;
-            directory
-        }
-        _ => {
-            let directory = resolve::free_name(txn, who, parent, &request.name).await?;
-            // Its entries will not be refused (protocol CL5).
-            counting::check_quota(txn, ctx, &directory, Amount { bytes: 1, files: 1 }).await?;
-            directory
-        }
-    };
-    if request.name.is_empty() {
-        permission::check_owner(who, &directory)?;
-    }
+    name: &[u8],
+) -> Result<Inode, MetaError> {
+    let directory = resolve::free_name(txn, ctx.identity(), parent, name).await?;
+    // Its entries will not be refused (protocol CL5).
+    counting::check_quota(txn, ctx, &directory, Amount { bytes: 1, files: 1 }).await?;
     if membership::is_left_out(txn, &directory).await? {
-        Err(MetaError::InvalidArgument {
+        return Err(MetaError::InvalidArgument {
             reason: "a clone cannot be in a cache directory or a data set",
-        })
-    } else {
-        Ok(())
+        });
     }
+    Ok(directory)
 }
 
 /// The attributes and the origin for a clone of a directory. One that is not in a snapshot gets a
@@ -166,7 +124,7 @@ async fn origin_of(
     ctx: &Context<'_>,
     source: Inode,
 ) -> Result<(Saved, Origin), MetaError> {
-    if ctx.identity().uid != 0 && ctx.identity().uid != source.uid {
+    if !ctx.identity().is_root() && ctx.identity().uid != source.uid {
         return Err(MetaError::NotPermitted {
             reason: "only root and the owner of a directory can clone it",
         });
@@ -184,15 +142,16 @@ async fn origin_of(
             });
         }
         None => {
+            snapshots::check_space(txn, &source, b"", ctx.identity().author()).await?;
             let id = snapshots::take(txn, ctx, &source).await?;
             ctx.add_task(txn, Task::FillClones(id, ctx.now_ns));
             Origin::new(id, source.id)
         }
     };
-    let creator = if ctx.identity().uid == 0 {
+    let creator = if ctx.identity().is_root() {
         origin.creator
     } else {
-        ctx.identity().uid
+        ctx.identity().author()
     };
     Ok((
         Saved::of(txn, source).await?,
@@ -213,8 +172,9 @@ async fn begin_full(
     name: &[u8],
 ) -> Result<(), MetaError> {
     top.nlink = 0;
-    counting::adopt(txn, ctx, &mut top, directory).await?;
-    let (parent, creator) = (directory.id, ctx.identity().uid);
+    store::server::counters::count(txn, ctx.node, 1);
+    counting::adopt(txn, &mut top, directory).await?;
+    let (parent, creator) = (directory.id, ctx.identity().author());
     cloning::store(
         txn,
         top.id,
@@ -224,13 +184,10 @@ async fn begin_full(
             creator,
             names: 0,
             alive_ns: ctx.now_ns,
-            replaced: None,
         },
     );
     cloning::set_part(txn, top.id, Part::Unfilled, top.id, Some(b""));
-    if name.is_empty() {
-        cloning::set_part(txn, top.id, Part::Unchecked, parent, Some(b""));
-    }
+
     tasks::add(
         txn,
         Task::WatchClone(top.id),
@@ -239,47 +196,32 @@ async fn begin_full(
     Ok(())
 }
 
-/// Clones anything but a directory. The clone belongs to the caller, unless that is root or
-/// restores a file of their own.
+/// Clones a file. The clone belongs to the caller, unless that is root.
 async fn clone_file(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    parent: InodeId,
+    directory: &Inode,
     request: &CloneRequest,
     source: Inode,
 ) -> Result<(), MetaError> {
     let who = ctx.identity();
     permission::check(who, &source, Access::READ)?;
-    if source.data_set.is_some() || matches!(source.kind(), FileKind::Special(_)) && who.uid != 0 {
+    if source.data_set.is_some() || source.kind() != FileKind::File {
         return Err(MetaError::InvalidArgument {
-            reason: "a file of a data set cannot be cloned, and a special file only by root; copy it",
+            reason: "special files and the files of data sets cannot be cloned; copy them",
         });
     }
     open::check_not_truncating(&source)?;
     if source.stack().top.is_some()
-        && source.kind() == FileKind::File
         && !source.is_in_snapshot()
         && (source.length() > 0 || writers::is_busy(txn, &source).await?)
     {
         return Err(MetaError::Needs(Need::Freeze(source.id)));
     }
-    let directory = match resolve::lookup_name(txn, who, parent, &request.name).await? {
-        NameLookup::Free(directory) => directory,
-        NameLookup::Taken(old) if old.inode.kind() == FileKind::Directory => {
-            return Err(MetaError::IsDirectory {
-                inode: old.inode.id,
-            });
-        }
-        NameLookup::Taken(old) => {
-            permission::check_remove(who, &old.directory, &old.inode)?;
-            restore::remove_entry(txn, ctx, &old.directory, &request.name, old.inode).await?;
-            old.directory
-        }
-    };
-    let new = permission::of_new(who, &directory, FileKind::File, 0, 0);
+    let new = permission::of_new(who, directory, FileKind::File, 0, 0);
     let owner = request
         .owner
-        .or((who.uid != 0 && who.uid != source.uid).then_some((new.uid, new.gid)));
+        .or((!who.is_root() && who.uid != source.uid).then_some((new.uid, new.gid)));
     let mut saved = copies::source(txn, source).await?;
     let unused = SnapshotId {
         fileset: FilesetId(0),
@@ -288,12 +230,13 @@ async fn clone_file(
     copies::adapt_saved(
         &Origin {
             owner,
-            ..Origin::new(unused, parent)
+            creator: who.author(),
+            ..Origin::new(unused, directory.id)
         },
         &mut saved,
     );
-    let inode = copies::make(txn, saved, ctx.fresh, &directory, None);
-    naming::give_name(txn, ctx, inode, &directory, &request.name, Naming::Create)
+    let inode = copies::make(txn, saved, ctx.fresh, directory, None);
+    naming::give_name(txn, ctx, inode, directory, &request.name, Naming::Create)
         .await
         .map(drop)
 }
@@ -310,16 +253,12 @@ impl Operation for ContinueClone {
     ) -> Result<CloneProgress, MetaError> {
         let id = request.what;
         let found = cloning::load(txn, id).await?;
-        let found =
-            found.filter(|it| it.parent == request.directory && it.creator == ctx.identity().uid);
+        let found = found
+            .filter(|it| it.parent == request.directory && it.creator == ctx.identity().author());
         let mut state = found.ok_or(MetaError::Stale { inode: id })?;
         let mut is_done = false;
-        if let Some((directory, last)) = cloning::next_part(txn, id, Part::Unchecked).await? {
-            restore::check(txn, ctx, id, Name::new(directory, &last)).await?;
-        } else if let Some((directory, _)) = cloning::next_part(txn, id, Part::Unfilled).await? {
+        if let Some(directory) = cloning::next_unfilled(txn, id).await? {
             state.names += fill::step(txn, ctx, directory, &Unfilled::All).await? as u64;
-        } else if state.name.is_empty() {
-            is_done = restore::replace(txn, ctx, id, &mut state).await?;
         } else {
             let directory =
                 resolve::free_name(txn, ctx.identity(), state.parent, &state.name).await?;
@@ -344,34 +283,20 @@ impl Operation for ContinueClone {
     }
 }
 
-/// Looks after a full clone. If its client has stopped, this removes it, or goes on with a restore
-/// that has begun to replace entries. Returns when to look again.
+/// Removes a full clone if its client has stopped. Returns when to look again.
 pub(crate) async fn watch(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: InodeId,
 ) -> Result<Option<u64>, MetaError> {
-    let Some(mut state) = cloning::load(txn, id).await? else {
+    let Some(state) = cloning::load(txn, id).await? else {
         return Ok(None);
     };
-    let patience = if state.replaced.is_some() {
-        Duration::from_secs(30)
-    } else {
-        ABANDONED_AFTER
-    };
-    if Duration::from_nanos(ctx.now_ns.saturating_sub(state.alive_ns)) < patience {
+    if Duration::from_nanos(ctx.now_ns.saturating_sub(state.alive_ns)) < ABANDONED_AFTER {
         return Ok(Some(tasks::next(ctx.now_ns, Duration::from_secs(60))));
     }
-    let has_parent = store::inode::load(txn, state.parent, ReadMode::Serializable)
-        .await?
-        .is_some_and(|it| it.nlink > 0);
-    if state.replaced.is_none() || !has_parent {
-        let top = store::inode::require(txn, id, ReadMode::Serializable).await?;
-        naming::detach(txn, ctx, top);
-    } else if !restore::replace(txn, ctx, id, &mut state).await? {
-        cloning::store(txn, id, &state);
-        return Ok(Some(ctx.now_ns));
-    }
+    let top = store::inode::require(txn, id, ReadMode::Serializable).await?;
+    naming::detach(txn, ctx, top);
     cloning::clear(txn, id);
     Ok(None)
 }

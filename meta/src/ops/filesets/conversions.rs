@@ -48,7 +48,7 @@ impl Operation for SetConversion {
         request: &At<Option<Destination>>,
     ) -> Result<(), MetaError> {
         let top = directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only root can choose the table of a fileset",
             });

@@ -1,127 +1,39 @@
-//! Compares a directory at two times (protocol SN11). It reads no content and fills nothing.
+//! Compares directories at two times (protocol SN11). It reads no content and fills nothing.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    fileset::Origin,
-    id::InodeId,
+    dentry::Dentry,
     inode::{FileKind, Inode},
-    rpc::meta::{At, DiffEntry, DiffPage, DiffRequest, DiffSnapshots, Difference},
-    user::Identity,
+    rpc::meta::{At, DiffEntry, DiffPage, DiffRequest, DiffSnapshots, PageAt},
 };
 
-use super::settings;
+use super::{
+    settings,
+    side::{self, Location, Side},
+};
 use crate::{
     error::MetaError,
-    ops::{
-        Context, Operation,
-        history::{copies, membership, view},
-        resolve,
-    },
-    rules::permission::{self, Access},
-    store::{self, dentry::Named},
+    ops::{Context, Operation, batch, history::writers, resolve},
+    store,
 };
 
-/// The names of each side that one request compares.
-const COMPARED: usize = 256;
+/// The names that one request compares.
+const NAMES_MAX: usize = 1024;
+/// The most pages of a reply.
+const PAGES_MAX: usize = 64;
+/// A reply ends at this size, so that it fits into the argument of an ioctl.
+const REPLY_BYTES: usize = 14 << 10;
+/// What a page or an entry needs in a reply besides its name.
+const ENTRY_BYTES: usize = 24;
 
-/// The entries of a reply.
-const ENTRIES_MAX: usize = 48;
-
-/// Where the entries of a directory are.
-enum Side {
-    Missing,
-    Present(InodeId),
-    Snapshot(Origin),
-}
-
-impl Side {
-    /// The side of a directory that was found on this one.
-    fn enter(&self, who: &Identity, found: Option<&Inode>) -> Result<Self, MetaError> {
-        let Some(directory) = found.filter(|it| it.kind() == FileKind::Directory) else {
-            return Ok(Self::Missing);
-        };
-        permission::check(who, directory, Access::SEARCH)?;
-        permission::check(who, directory, Access::READ)?;
-        Ok(match self {
-            Self::Snapshot(origin) => Self::Snapshot(origin.below(directory)),
-            Self::Missing | Self::Present(_) => directory
-                .origin()
-                .cloned()
-                .map_or(Self::Present(directory.id), Self::Snapshot),
-        })
-    }
-
-    async fn find(
-        &self,
-        txn: &mut dyn Transaction,
-        name: &[u8],
-    ) -> Result<Option<Inode>, MetaError> {
-        match self {
-            Self::Missing => Ok(None),
-            Self::Present(directory) => {
-                let Some(dentry) =
-                    store::dentry::load(txn, *directory, name, ReadMode::Snapshot).await?
-                else {
-                    return Ok(None);
-                };
-                let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
-                Ok((!membership::is_left_out(txn, &inode).await?).then_some(inode))
-            }
-            Self::Snapshot(origin) => {
-                let mut found = view::find(txn, origin, name).await?;
-                found
-                    .iter_mut()
-                    .for_each(|inode| _ = copies::adapt(origin, inode));
-                Ok(found)
-            }
-        }
-    }
-
-    async fn names(
-        &self,
-        txn: &mut dyn Transaction,
-        last: &[u8],
-    ) -> Result<(Vec<Named>, Option<Vec<u8>>), MetaError> {
-        match self {
-            Self::Missing => Ok((Vec::new(), None)),
-            Self::Present(directory) => {
-                let (names, more) = store::dentry::list(txn, *directory, last, COMPARED).await?;
-                let next = more.then(|| names.last().map_or(last, |(name, _)| name).to_vec());
-                Ok((names, next))
-            }
-            Self::Snapshot(origin) => view::entries(txn, origin, last, COMPARED).await,
-        }
-    }
-}
-
-async fn side(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    top: &Inode,
-    snapshot: Option<&[u8]>,
-    path: &[Vec<u8>],
-) -> Result<Side, MetaError> {
-    let top = match snapshot {
-        Some(name) => settings::find_snapshot(txn, ctx, top, name).await?.inode,
-        None => top.clone(),
-    };
-    let mut side = Side::Missing.enter(ctx.identity(), Some(&top))?;
-    for name in path {
-        side = side.enter(ctx.identity(), side.find(txn, name).await?.as_ref())?;
-    }
-    Ok(side)
-}
-
-/// The files of a clone get new ids when they are filled, but keep their times. Each write changes
-/// the time of change.
-fn is_same(old: &Inode, new: &Inode) -> bool {
-    let rights = |it: &Inode| (it.kind(), it.mode, it.uid, it.gid, it.acls.clone());
-    let content = |it: &Inode| (it.length(), it.times.mtime_ns, it.times.ctime_ns);
-    rights(old) == rights(new)
-        && (old.kind() == FileKind::Directory || content(old) == content(new))
+/// A page before its files are compared.
+struct Listed {
+    page: DiffPage,
+    sides: [Side; 2],
+    names: BTreeMap<Vec<u8>, [Option<Dentry>; 2]>,
 }
 
 #[async_trait]
@@ -133,54 +45,174 @@ impl Operation for DiffSnapshots {
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
         request: &At<DiffRequest>,
-    ) -> Result<DiffPage, MetaError> {
+    ) -> Result<Vec<DiffPage>, MetaError> {
         let top = settings::directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
-        let DiffRequest {
-            from,
-            to,
-            path,
-            after,
-        } = &request.what;
-        resolve::check_path(path, after)?;
-        let (from, to) = (
-            side(txn, ctx, &top, Some(from), path).await?,
-            side(txn, ctx, &top, to.as_deref(), path).await?,
-        );
-        let ((old, old_end), (new, new_end)) =
-            (from.names(txn, after).await?, to.names(txn, after).await?);
-        let mut page = DiffPage {
-            entries: Vec::new(),
-            next: old_end.into_iter().chain(new_end).min(),
-        };
-        let mut names = BTreeSet::from_iter(old.into_iter().chain(new).map(|(name, _)| name));
-        names.retain(|name| page.next.as_ref().is_none_or(|next| name <= next));
-        for side in [&from, &to] {
-            kv::rehearse(txn, &names, |txn, name| Box::pin(side.find(txn, name))).await;
+        let DiffRequest { from, to, pages } = &request.what;
+        let tops = &[
+            Location::top(txn, ctx, &top, Some(from)).await?,
+            Location::top(txn, ctx, &top, to.as_deref()).await?,
+        ];
+        let most = txn.batch_size(NAMES_MAX);
+        let pages = &pages[..pages.len().min(PAGES_MAX).min(most)];
+        // A remote store reads all pages at once, also those for which the reply has no space.
+        let limit = most.div_ceil(pages.len().clamp(1, 4));
+        kv::rehearse(txn, pages, |txn, at| {
+            Box::pin(list(txn, ctx, tops, at, limit))
+        })
+        .await;
+        let (mut listed, mut count) = (Vec::new(), 0);
+        while let Some(at) = pages.get(listed.len()).filter(|_| count < most) {
+            let page = list(txn, ctx, tops, at, limit).await?;
+            count += page.names.len();
+            listed.push(page);
         }
-        for name in names {
-            let (old, new) = (from.find(txn, &name).await?, to.find(txn, &name).await?);
-            let is_directory = old
-                .iter()
-                .chain(&new)
-                .any(|it| it.kind() == FileKind::Directory);
-            let difference = match (&old, &new) {
-                (Some(old), Some(new)) => (!is_same(old, new)).then_some(Difference::Changed),
-                (Some(_), None) => Some(Difference::Removed),
-                (None, Some(_)) => Some(Difference::Added),
-                (None, None) => None,
-            };
-            if difference.is_some() || is_directory {
-                page.entries.push(DiffEntry {
-                    name: name.clone(),
-                    difference,
-                    is_directory,
-                });
+        let mut names = Vec::new();
+        for page in &listed {
+            names.extend(page.names.iter().map(|named| (&page.sides, named)));
+        }
+        let compared = batch::each(txn, ctx, &names, |txn, _, (sides, (name, dentries))| {
+            Box::pin(compare_files(txn, sides, name, dentries))
+        })
+        .await?;
+        Ok(reply(listed, compared))
+    }
+}
+
+/// Compares the path of a page, and lists its names in both states.
+async fn list(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    tops: &[Location; 2],
+    at: &PageAt,
+    limit: usize,
+) -> Result<Listed, MetaError> {
+    resolve::check_path(&at.path, &at.after)?;
+    let (mut page, mut names) = (DiffPage::default(), BTreeMap::<_, [_; 2]>::new());
+    let entered = async {
+        let who = ctx.identity();
+        let old = tops[0].below(txn, who, &at.path).await?;
+        let new = tops[1].below(txn, who, &at.path).await?;
+        let sides = [old.enter(who)?, new.enter(who)?];
+        if at.after.is_empty() {
+            page.entries.extend(compare(txn, b"", old, new).await?);
+        }
+        Ok(sides)
+    };
+    let sides = match entered.await {
+        Err(MetaError::AccessDenied { .. }) => {
+            page.is_denied = true;
+            [Side::Missing, Side::Missing]
+        }
+        sides => sides?,
+    };
+    for (index, side) in sides.iter().enumerate() {
+        let (found, end) = side.names(txn, &at.after, limit).await?;
+        page.next = page.next.into_iter().chain(end).min();
+        for (name, dentry) in found {
+            names.entry(name).or_default()[index] = Some(dentry);
+        }
+    }
+    names.retain(|name, _| page.next.as_ref().is_none_or(|next| name <= next));
+    Ok(Listed { page, sides, names })
+}
+
+fn has_directory(dentries: &[Option<Dentry>; 2]) -> bool {
+    dentries
+        .iter()
+        .flatten()
+        .any(|it| it.kind == FileKind::Directory)
+}
+
+/// Compares a name, unless it gets a page of its own.
+async fn compare_files(
+    txn: &mut dyn Transaction,
+    sides: &[Side; 2],
+    name: &[u8],
+    dentries: &[Option<Dentry>; 2],
+) -> Result<Option<DiffEntry>, MetaError> {
+    if has_directory(dentries) {
+        return Ok(None);
+    }
+    let old = sides[0].load(txn, dentries[0].clone()).await?;
+    let new = sides[1].load(txn, dentries[1].clone()).await?;
+    compare(txn, name, old, new).await
+}
+
+async fn compare(
+    txn: &mut dyn Transaction,
+    name: &[u8],
+    old: Location,
+    new: Location,
+) -> Result<Option<DiffEntry>, MetaError> {
+    let is_in_clone = old.side.is_unfilled();
+    // The ctime of a directory comes from the clocks of several servers, so it can miss a change.
+    let same_xattrs = old.directory_xattrs(txn).await? == new.directory_xattrs(txn).await?;
+    let (old, new) = (old.inode(txn).await?, new.inode(txn).await?);
+    match (&old, &new) {
+        (Some(old), Some(new)) if same_xattrs && is_unchanged(old, new) => return Ok(None),
+        (None, None) => return Ok(None),
+        _ => {}
+    }
+    let file = old
+        .as_ref()
+        .filter(|it| it.kind() == FileKind::File && !is_in_clone);
+    let is_written = match file {
+        Some(file) => is_written(txn, file).await?,
+        None => false,
+    };
+    Ok(Some(DiffEntry {
+        name: name.to_vec(),
+        old: old.as_ref().map(Inode::kind),
+        new: new.as_ref().map(Inode::kind),
+        links: new
+            .as_ref()
+            .filter(|it| side::has_links(it))
+            .map(|it| it.id),
+        is_written,
+        is_top: new.is_some_and(|it| it.rare.top_of.is_some() || it.is_top_of_tree()),
+    }))
+}
+
+/// A file without a name also has sessions for its readers.
+async fn is_written(txn: &mut dyn Transaction, file: &Inode) -> Result<bool, MetaError> {
+    let present = store::inode::load(txn, file.id, ReadMode::Snapshot).await?;
+    Ok(present.is_some_and(|it| it.nlink > 0) && writers::has_writer(txn, file.id).await?)
+}
+
+/// Each change of a file advances its ctime. The files of a clone get new ids when they are
+/// filled, so another id alone is no difference.
+fn is_unchanged(old: &Inode, new: &Inode) -> bool {
+    let stamp = |it: &Inode| (it.length(), it.times.mtime_ns, it.times.ctime_ns);
+    let is_copy = || !side::has_links(old) && !side::has_links(new) && side::same_content(old, new);
+    side::same_rights(old, new) && stamp(old) == stamp(new) && (old.id == new.id || is_copy())
+}
+
+/// The pages, as far as their names were compared and the reply has space.
+fn reply(listed: Vec<Listed>, compared: Vec<Option<DiffEntry>>) -> Vec<DiffPage> {
+    let (mut pages, mut compared, mut bytes) = (Vec::new(), compared.into_iter(), 0);
+    for Listed {
+        mut page, names, ..
+    } in listed
+    {
+        if bytes >= REPLY_BYTES || compared.len() == 0 && !names.is_empty() {
+            break;
+        }
+        bytes += ENTRY_BYTES + page.next.as_ref().map_or(0, Vec::len);
+        let mut names = names.into_iter();
+        while let Some((name, dentries)) = names.next() {
+            let entry = compared.next().flatten();
+            if entry.is_some() || has_directory(&dentries) {
+                bytes += ENTRY_BYTES + name.len();
             }
-            if page.entries.len() == ENTRIES_MAX {
+            page.entries.extend(entry);
+            page.directories
+                .extend(has_directory(&dentries).then(|| name.clone()));
+            if names.len() > 0 && (bytes >= REPLY_BYTES || compared.len() == 0) {
                 page.next = Some(name);
                 break;
             }
         }
-        Ok(page)
+        pages.push(page);
     }
+    pages
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
-    codec::encode_body,
     dentry::Dentry,
     fileset::Origin,
     id::InodeId,
@@ -19,7 +18,7 @@ use types::{
 use crate::{
     error::{MetaError, Need, Unfilled},
     ops::{
-        Context, counting,
+        Context, batch, counting,
         history::{
             copies,
             view::{self, Seen},
@@ -35,9 +34,6 @@ use crate::{
         },
     },
 };
-
-/// One transaction copies about this many bytes at most.
-const BYTES_MAX: usize = 1 << 20;
 
 /// Fills some entries, and returns their number.
 ///
@@ -59,42 +55,30 @@ pub(crate) async fn step(
     let Some(ids) = ctx.more_inodes.get(..entries.len()) else {
         return Err(MetaError::Needs(Need::Inodes(entries.len())));
     };
-    let snapshot = origin.snapshot;
-    kv::rehearse(txn, &entries, |txn, (_, it)| {
-        Box::pin(view::inode(txn, snapshot, it.inode, ReadMode::Snapshot))
+    let (entries, parent, from) = (
+        Vec::from_iter(entries.into_iter().zip(ids.to_vec())),
+        &directory,
+        &origin,
+    );
+    let filled = batch::each(txn, ctx, &entries, |txn, ctx, ((name, dentry), id)| {
+        Box::pin(async move {
+            let Some(saved) = source(txn, ctx, from, dentry.inode).await? else {
+                return Ok(0);
+            };
+            let inode = copy(txn, ctx, parent, from, saved, *id).await?;
+            ctx.open_elsewhere
+                .note_unknown(Fact::Name(parent.id, name.clone()));
+            store::dentry::set(txn, parent, name, Some(&Dentry { inode, ..*dentry })).await?;
+            Ok(1)
+        })
     })
-    .await;
-    let (mut bytes, mut count) = (0, 0);
-    for ((name, dentry), id) in entries.iter().zip(ids) {
-        let Some(saved) = source(txn, ctx, &origin, dentry.inode).await? else {
-            continue;
-        };
-        bytes += saved
-            .xattrs
-            .iter()
-            .map(|(name, value)| name.len() + value.len())
-            .sum::<usize>();
-        let layers = saved.inode.rare.layers.as_ref();
-        bytes += 4 * layers.map_or(0, |stack| encode_body(stack).len());
-        let inode = copy(txn, ctx, &directory, &origin, saved, *id).await?;
-        ctx.open_elsewhere
-            .note_unknown(Fact::Name(directory.id, name.clone()));
-        store::dentry::set(
-            txn,
-            &directory,
-            name,
-            Some(&Dentry {
-                inode,
-                kind: dentry.kind,
-            }),
-        )
-        .await?;
-        count += 1;
-        if bytes > BYTES_MAX {
-            next = Some(name.clone());
-            break;
-        }
+    .await?;
+    if filled.len() < entries.len() {
+        next = entries[..filled.len()]
+            .last()
+            .map(|((name, _), _)| name.clone());
     }
+    let count = filled.into_iter().sum();
     if directory.is_in_snapshot() {
         ctx.open_elsewhere.note_unknown(Fact::Directory(id));
         return Ok(count);
@@ -114,7 +98,7 @@ pub(crate) async fn step(
 }
 
 /// An inode of the snapshot, as its copy will have it.
-async fn source(
+pub(super) async fn source(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     origin: &Origin,
@@ -224,7 +208,8 @@ async fn copy(
         cloning::set_part(txn, top, Part::Unfilled, id, Some(b""));
     }
     ctx.open_elsewhere.note_unknown(Fact::Inode(id));
-    counting::adopt(txn, ctx, &mut inode, directory)
+    store::server::counters::count(txn, ctx.node, 1);
+    counting::adopt(txn, &mut inode, directory)
         .await
         .map(|()| id)
 }

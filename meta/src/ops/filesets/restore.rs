@@ -1,184 +1,426 @@
-//! Replaces the entries of a directory by those of a full clone (protocol CL7). The directory
-//! itself stays, with its quota and snapshots.
+//! Gives names the content that they have in a snapshot (protocol HI3).
+//!
+//! Invariant: **the transaction that removes or replaces something has checked that the snapshot
+//! `before` has it,** and that the caller could have done the same with system calls. So the server
+//! keeps no state, and need not trust the steps that a client sends.
 
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
-    dentry::{NAME_LENGTH_MAX, Name},
+    dentry::Name,
+    fileset::Origin,
     id::InodeId,
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeData, InodeFlags},
+    limit::Amount,
+    rpc::meta::{At, RestoreAction, RestoreRequest, RestoreSnapshot, RestoreStep},
+    user::Identity,
 };
 
+use super::{
+    fill, settings,
+    side::{self, Location, Side},
+};
 use crate::{
-    error::MetaError,
+    error::{MetaError, Need},
     ops::{
-        Context,
-        names::unlink,
+        Context, Operation, Reading, batch, counting,
+        history::{copies, membership, removal::Removed, writers},
+        names::{rmdir, unlink},
         naming::{self, Naming},
-        resolve,
+        resolve::{self, NameLookup},
     },
-    rules::permission,
-    store::{
-        self,
-        filesets::cloning::{self, Cloning, Part},
-    },
+    rules::permission::{self, Access, TREE_NOTE},
+    store::{self, filesets::past::Saved},
 };
 
-/// How many names one transaction checks, removes or moves.
-const NAMES: usize = 128;
+/// The most steps of one transaction.
+const STEPS_MAX: usize = 128;
 
-/// Checks a page of what a restore is going to replace. `last` is the name after which the page
-/// begins.
-///
-/// # Errors
-/// NotRestorable; those of the permissions to remove each name.
-pub(super) async fn check(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
+const CHANGED: MetaError = refusal("it has changed since the restore began");
+const WRITTEN: MetaError = refusal("it is open for writing");
+const LEFT_OUT: MetaError = refusal("it belongs to a cache or a data set, which no snapshot has");
+const HAS_POLICY: MetaError =
+    refusal("it has a quota or is a tree, which a snapshot cannot bring back");
+const NO_PARENT: MetaError = refusal("its directory is missing");
+const NOT_SAVED: MetaError = refusal("the snapshot does not have it");
+
+const fn refusal(reason: &'static str) -> MetaError {
+    MetaError::NotRestorable { reason }
+}
+
+/// The three states of the fileset.
+struct Trees {
     top: InodeId,
-    last: Name<'_>,
-) -> Result<(), MetaError> {
-    cloning::set_part(txn, top, Part::Unchecked, last.directory, None);
-    let Some(directory) = store::inode::load(txn, last.directory, ReadMode::Snapshot).await? else {
-        return Ok(());
-    };
-    let (names, more) = store::dentry::list(txn, directory.id, last.name, NAMES).await?;
-    store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
-    for (name, dentry) in &names {
-        let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
-        if inode.is_in_snapshot() {
-            continue;
-        }
-        if let Some(what) = obstacle(txn, &inode).await? {
-            let name = String::from_utf8_lossy(name).into_owned();
-            return Err(MetaError::NotRestorable {
-                name,
-                inode: inode.id,
-                what,
-            });
-        }
-        // Programs make read-only directories, whose owner could remove them after a chmod.
-        let mut writable = directory.clone();
-        writable.mode |= 0o700;
-        permission::check_remove(ctx.identity(), &writable, &inode)?;
-        if inode.kind() == FileKind::Directory {
-            cloning::set_part(txn, top, Part::Unchecked, inode.id, Some(b""));
-        }
-    }
-    if more {
-        let last = names.last().map_or(last.name, |(name, _)| name);
-        cloning::set_part(txn, top, Part::Unchecked, directory.id, Some(last));
-    }
-    Ok(())
+    before: Location,
+    wanted: Location,
 }
 
-/// What a directory is that a snapshot cannot bring back.
-async fn obstacle(
-    txn: &mut dyn Transaction,
-    inode: &Inode,
-) -> Result<Option<&'static str>, MetaError> {
-    if inode.kind() != FileKind::Directory {
-        return Ok(None);
-    }
-    let tops = store::limit::member(txn, inode).await?.tops;
-    let all = [
-        (inode.rare.top_of.is_some(), "is a fileset or a clone"),
-        (inode.is_top_of_tree(), "is a tree"),
-        (inode.data_set.is_some(), "is a data set"),
-        (tops.cache == Some(inode.id), "is a cache"),
-        (tops.quota == Some(inode.id), "has a quota"),
-    ];
-    Ok(all
-        .into_iter()
-        .find(|(holds, _)| *holds)
-        .map(|(_, what)| what))
+/// What steps have added to and taken from the quota of a directory.
+struct Usage {
+    directory: Inode,
+    added: Amount,
+    freed: Amount,
 }
 
-/// Removes a name with all below it.
-pub(super) async fn remove_entry(
+#[async_trait]
+impl Operation for RestoreSnapshot {
+    const RECORDED: bool = true;
+    const TELLS_CALLER: bool = true;
+    const READING: Reading = Reading::Content;
+
+    async fn run(
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        request: &At<RestoreRequest>,
+    ) -> Result<usize, MetaError> {
+        let RestoreRequest {
+            before,
+            wanted,
+            steps,
+        } = &request.what;
+        let count = steps.len().min(txn.batch_size(STEPS_MAX));
+        let ids = ctx
+            .more_inodes
+            .get(..count)
+            .ok_or(MetaError::Needs(Need::Inodes(count)))?;
+        let top = settings::directory(txn, ctx, request.directory, ReadMode::Snapshot).await?;
+        permission::check_owner(ctx.identity(), &top)?;
+        let trees = &Trees {
+            top: top.id,
+            before: Location::top(txn, ctx, &top, Some(before)).await?,
+            wanted: Location::top(txn, ctx, &top, Some(wanted)).await?,
+        };
+        let steps = Vec::from_iter(steps.iter().zip(ids));
+        let made = batch::each(txn, ctx, &steps, |txn, ctx, (step, id)| {
+            Box::pin(trees.apply(txn, ctx, step, **id))
+        })
+        .await?;
+        let count = made.len();
+        check_quota(txn, ctx, made).await.map(|()| count)
+    }
+}
+
+/// Checks the net change, so that a file can be replaced in a quota that has no space for two.
+async fn check_quota(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    directory: &Inode,
-    name: &[u8],
-    inode: Inode,
+    steps: Vec<Option<Usage>>,
 ) -> Result<(), MetaError> {
-    if inode.kind() == FileKind::Directory {
-        return naming::remove_directory(txn, ctx, directory, name, inode).await;
+    let mut sums = BTreeMap::<_, Usage>::new();
+    for step in steps {
+        let Some(step) = step else { continue };
+        let quota = store::limit::member(txn, &step.directory).await?.tops.quota;
+        sums.entry(quota)
+            .and_modify(|sum| {
+                (sum.added, sum.freed) = (sum.added.plus(step.added), sum.freed.plus(step.freed))
+            })
+            .or_insert(step);
     }
-    naming::remove_name(txn, ctx, directory, name).await?;
-    unlink::drop_link(txn, ctx, inode, Name::new(directory.id, name), None)
-        .await
-        .map(drop)
+    sums.retain(|quota, sum| quota.is_some() && !sum.freed.covers(sum.added));
+    match sums.pop_first() {
+        None => Ok(()),
+        // An operation has a permit of only one quota. The client then sends fewer steps.
+        Some(_) if !sums.is_empty() => Err(MetaError::OtherLimits),
+        Some((_, sum)) => {
+            counting::check_quota(txn, ctx, &sum.directory, sum.added.minus(sum.freed)).await
+        }
+    }
 }
 
-/// One step: first the names go that the clone lacks, and then each of its entries replaces the old
-/// one. Returns whether that is done.
-pub(super) async fn replace(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    id: InodeId,
-    state: &mut Cloning,
-) -> Result<bool, MetaError> {
-    let mode = ReadMode::Serializable;
-    let mut directory = resolve::directory(txn, ctx.identity(), state.parent, mode).await?;
-    let clone = store::inode::require(txn, id, mode).await?;
-    let last = state.replaced.get_or_insert_default();
-    // No name is as high as this one.
-    let end = vec![u8::MAX; NAME_LENGTH_MAX + 1];
-    if *last != end {
-        let (names, more) = store::dentry::list(txn, directory.id, last, NAMES).await?;
-        for (name, _) in &names {
-            if store::dentry::load(txn, id, name, mode).await?.is_none() {
-                make_way(txn, ctx, &directory, name).await?;
+impl Trees {
+    /// Makes one step. A new inode gets the id `fresh`.
+    async fn apply(
+        &self,
+        txn: &mut dyn Transaction,
+        ctx: &Context<'_>,
+        RestoreStep { path, action }: &RestoreStep,
+        fresh: InodeId,
+    ) -> Result<Option<Usage>, MetaError> {
+        resolve::check_path(path, b"")?;
+        let who = ctx.identity();
+        let saved = self.before.below(txn, who, path).await?.whole(txn).await?;
+        let location = self.wanted.below(txn, who, path).await?;
+        let wanted = match action {
+            RestoreAction::Remove => None,
+            _ => Some(location.whole(txn).await?.ok_or(NOT_SAVED)?),
+        };
+        let (directory, present) = self.present(txn, who, path).await?;
+        let mut link = None;
+        if let Some(wanted) = &wanted {
+            if let Some(present) = present
+                .as_ref()
+                .filter(|it| is_directory(it) && is_directory(wanted))
+            {
+                return set_attributes(txn, ctx, present, saved.as_ref(), wanted).map(|()| None);
+            }
+            link = self.other_name(txn, who, wanted, action).await?;
+            if let Some(present) = &present
+                && is_restored(txn, present, wanted, link).await?
+            {
+                return Ok(None);
             }
         }
-        if more {
-            names.last().inspect(|(name, _)| last.clone_from(name));
-            return Ok(false);
+        let name = path
+            .last()
+            .ok_or(refusal("the top of a fileset cannot be removed"))?;
+        let (mut added, mut freed) = Default::default();
+        if let Some(present) = present {
+            freed = remove(txn, ctx, &directory, name, present, saved.as_ref()).await?;
         }
-        *last = end;
-    }
-    let (names, more) = store::dentry::list(txn, id, b"", NAMES).await?;
-    for (name, dentry) in &names {
-        if make_way(txn, ctx, &directory, name).await? {
-            let inode = store::inode::require(txn, dentry.inode, mode).await?;
-            naming::remove_name(txn, ctx, &clone, name).await?;
-            let naming = Naming::Rename {
-                from: &clone,
-                name,
-                is_exchange: false,
+        if let Some(wanted) = wanted {
+            permission::check(who, &writable(&directory), Access::WRITE)?;
+            let (inode, naming) = if let Some(id) = link {
+                let inode = store::inode::require(txn, id, ReadMode::Serializable).await?;
+                if inode.tree != directory.tree {
+                    return Err(MetaError::OtherTree);
+                }
+                (inode, Naming::Link)
+            } else {
+                added = amount(&wanted.inode);
+                (
+                    copy(txn, ctx, &location.side, &wanted.inode, &directory, fresh).await?,
+                    Naming::Restore,
+                )
             };
             naming::give_name(txn, ctx, inode, &directory, name, naming).await?;
+        }
+        Ok(Some(Usage {
+            directory,
+            added,
+            freed,
+        }))
+    }
+
+    /// The directory of a path in the present, and what the path leads to. Both are read for
+    /// conflict. The top counts as its own directory.
+    async fn present(
+        &self,
+        txn: &mut dyn Transaction,
+        who: &Identity,
+        path: &[Vec<u8>],
+    ) -> Result<(Inode, Option<Saved>), MetaError> {
+        let Some((last, names)) = path.split_last() else {
+            let top = resolve::directory(txn, who, self.top, ReadMode::Serializable).await?;
+            return Ok((top.clone(), Some(Saved::of(txn, top).await?)));
+        };
+        let mut parent = self.top;
+        for name in names {
+            resolve::directory(txn, who, parent, ReadMode::Snapshot).await?;
+            let dentry = store::dentry::load(txn, parent, name, ReadMode::Serializable).await?;
+            parent = dentry
+                .filter(|it| it.kind == FileKind::Directory)
+                .ok_or(NO_PARENT)?
+                .inode;
+        }
+        let (directory, inode) = match resolve::lookup_name(txn, who, parent, last).await? {
+            NameLookup::Free(directory) => (directory, None),
+            NameLookup::Taken(found) => (found.directory, Some(found.inode)),
+        };
+        for inode in inode.iter().chain([&directory]) {
+            if membership::is_left_out(txn, inode).await? {
+                return Err(LEFT_OUT);
+            }
+        }
+        Ok(match inode {
+            Some(inode) => (directory, Some(Saved::of(txn, inode).await?)),
+            None => (directory, None),
+        })
+    }
+
+    /// The present file of which `wanted` becomes a further name: its restored copy, or the
+    /// original if that is unchanged.
+    async fn other_name(
+        &self,
+        txn: &mut dyn Transaction,
+        who: &Identity,
+        wanted: &Saved,
+        action: &RestoreAction,
+    ) -> Result<Option<InodeId>, MetaError> {
+        if !side::has_links(&wanted.inode) {
+            return Ok(None);
+        }
+        let found = if let RestoreAction::Link(path) = action {
+            resolve::check_path(path, b"")?;
+            self.present(txn, who, path).await?.1
         } else {
-            let inode = store::inode::require(txn, dentry.inode, mode).await?;
-            remove_entry(txn, ctx, &clone, name, inode).await?;
+            // The original may lie in a closed directory by now, so only its owner gets a link.
+            match store::inode::load(txn, wanted.inode.id, ReadMode::Serializable).await? {
+                Some(it) if it.nlink > 0 && permission::check_owner(who, &it).is_ok() => {
+                    Some(Saved::of(txn, it).await?)
+                }
+                _ => None,
+            }
+        };
+        // As with the setting protected_hardlinks of Linux.
+        let may_link = |it: &Inode| {
+            permission::check_owner(who, it).is_ok()
+                || who.may(it, 0o6) && permission::without_set_id(it) == it.mode
+        };
+        match found.filter(|it| may_link(&it.inode) && is_same(it, wanted)) {
+            Some(found) if !writers::is_busy(txn, &found.inode).await? => Ok(Some(found.inode.id)),
+            _ => Ok(None),
         }
     }
-    if !more {
-        (directory.mode, directory.acls) = (clone.mode, clone.acls.clone());
-        directory.times.changed(ctx.now_ns);
-        store::inode::store(txn, &directory);
-        naming::detach(txn, ctx, clone);
-    }
-    Ok(!more)
 }
 
-/// Removes what has a name. Returns false if it has to stay: it is `.snapshots`, or a cache or the
-/// like that was made after the check.
-async fn make_way(
+fn is_directory(it: &Saved) -> bool {
+    it.inode.kind() == FileKind::Directory
+}
+
+/// The extended attributes that a restore compares and sets.
+fn xattrs(it: &Saved) -> impl Iterator<Item = &(Vec<u8>, Vec<u8>)> {
+    it.xattrs.iter().filter(|(name, _)| name != TREE_NOTE)
+}
+
+/// Ignores the times that a restore itself changes: the ctime, and the mtime of directories.
+fn is_same(one: &Saved, other: &Saved) -> bool {
+    side::same_rights(&one.inode, &other.inode)
+        && side::same_content(&one.inode, &other.inode)
+        && xattrs(one).eq(xattrs(other))
+        && (is_directory(one) || one.inode.times.mtime_ns == other.inode.times.mtime_ns)
+}
+
+/// Whether a file can keep its inode, for example because an interrupted restore has made it.
+async fn is_restored(
+    txn: &mut dyn Transaction,
+    present: &Saved,
+    wanted: &Saved,
+    link: Option<InodeId>,
+) -> Result<bool, MetaError> {
+    let (own, other) = (&present.inode, &wanted.inode);
+    let has_right_names = match link {
+        Some(id) => own.id == id,
+        None => own.id == other.id || !side::has_links(own),
+    };
+    Ok(has_right_names && is_same(present, wanted) && !writers::is_busy(txn, own).await?)
+}
+
+/// Programs make read-only directories, which their owner could change after a chmod.
+fn writable(directory: &Inode) -> Inode {
+    Inode {
+        mode: directory.mode | 0o200,
+        ..directory.clone()
+    }
+}
+
+fn amount(inode: &Inode) -> Amount {
+    Amount {
+        bytes: store::limit::data_of(inode),
+        files: 1,
+    }
+}
+
+/// Removes a name that is `saved`. Returns what that frees in its quota.
+async fn remove(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     directory: &Inode,
     name: &[u8],
-) -> Result<bool, MetaError> {
-    let Some(dentry) = store::dentry::load(txn, directory.id, name, ReadMode::Serializable).await?
-    else {
-        return Ok(true);
-    };
-    let inode = store::inode::require(txn, dentry.inode, ReadMode::Serializable).await?;
-    if inode.is_in_snapshot() || inode.is_protected() || obstacle(txn, &inode).await?.is_some() {
-        return Ok(false);
+    present: Saved,
+    saved: Option<&Saved>,
+) -> Result<Amount, MetaError> {
+    let inode = &present.inode;
+    permission::check_remove(ctx.identity(), &writable(directory), inode)?;
+    if writers::has_writer(txn, inode.id).await? || writers::is_busy(txn, inode).await? {
+        return Err(WRITTEN);
     }
-    remove_entry(txn, ctx, directory, name, inode)
+    if !saved.is_some_and(|saved| is_same(&present, saved)) {
+        return Err(CHANGED);
+    }
+    let freed = if side::has_links(inode) {
+        Amount::default()
+    } else {
+        amount(inode)
+    };
+    let location = Name::new(directory.id, name);
+    if !is_directory(&present) {
+        unlink::drop_link(txn, ctx, present.inode, location, None, Removed::Temporary).await?;
+    } else if inode.is_top_of_tree()
+        || store::limit::member(txn, inode).await?.tops.quota == Some(inode.id)
+    {
+        return Err(HAS_POLICY);
+    } else {
+        rmdir::remove_named(txn, ctx, present.inode, location, Removed::Temporary).await?;
+    }
+    naming::remove_name(txn, ctx, directory, name)
         .await
-        .map(|()| true)
+        .map(|()| freed)
+}
+
+/// A new inode for one of a snapshot. Its owner and its setuid bits are those of a clone.
+async fn copy(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    side: &Side,
+    wanted: &Inode,
+    directory: &Inode,
+    fresh: InodeId,
+) -> Result<Inode, MetaError> {
+    let Side::Snapshot(origin) = side else {
+        return Err(NOT_SAVED);
+    };
+    if matches!(wanted.data, InodeData::Special { device: 1.., .. }) && !ctx.identity().is_root() {
+        return Err(refusal("only root can make a device"));
+    }
+    let mut saved = fill::source(txn, ctx, origin, wanted.id)
+        .await?
+        .ok_or(NOT_SAVED)?;
+    let creator = ctx.identity().author();
+    copies::adapt_saved(origin, &mut saved);
+    copies::adapt_saved(
+        &Origin {
+            creator,
+            ..origin.clone()
+        },
+        &mut saved,
+    );
+    saved.xattrs.retain(|(name, _)| name != TREE_NOTE);
+    Ok(copies::make(txn, saved, fresh, directory, None))
+}
+
+/// Gives a directory its owner, permissions, extended attributes and mtime back.
+fn set_attributes(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    present: &Saved,
+    saved: Option<&Saved>,
+    wanted: &Saved,
+) -> Result<(), MetaError> {
+    let (who, old, new) = (ctx.identity(), &present.inode, &wanted.inode);
+    let allowed = permission::check_owner(who, old).and(permission::check_unprotected(old));
+    if is_same(present, wanted) {
+        // The mtime of another user's directory is no reason to fail.
+        if allowed.is_err() || old.times.mtime_ns == new.times.mtime_ns {
+            return Ok(());
+        }
+    } else if !saved.is_some_and(|saved| is_same(present, saved)) {
+        return Err(CHANGED);
+    }
+    allowed?;
+    permission::check_chown(who, old, Some(new.uid), Some(new.gid))?;
+    let mut inode = Inode {
+        uid: new.uid,
+        gid: new.gid,
+        acls: new.acls.clone(),
+        ..old.clone()
+    };
+    if new.mode != old.mode {
+        inode.mode = permission::chmod(who, old, new.gid, new.mode)?;
+    }
+    for (name, _) in xattrs(present).filter(|it| !wanted.xattrs.contains(it)) {
+        permission::check_xattr(who, &writable(old), name, Access::WRITE)?;
+        store::xattr::clear(txn, old.id, name);
+    }
+    for (name, value) in xattrs(wanted).filter(|it| !present.xattrs.contains(it)) {
+        permission::check_xattr(who, &writable(old), name, Access::WRITE)?;
+        store::xattr::store(txn, old.id, name, value);
+        inode.flags.set(InodeFlags::HAS_EXTRAS, true);
+    }
+    inode.times.mtime_ns = new.times.mtime_ns;
+    inode.times.changed(ctx.now_ns);
+    store::directory_times::clear(txn, old.id);
+    store::inode::store(txn, &inode);
+    Ok(())
 }

@@ -113,7 +113,7 @@ pub(crate) async fn begin(
 fn changed(who: &Identity, old: &Fileset, change: &FilesetChange) -> Result<Fileset, MetaError> {
     let mut new = old.clone();
     if let Some(schedule) = change.schedule.filter(|it| *it != old.schedule) {
-        if old.schedule != Schedule::default() && old.scheduled_by == 0 && who.uid != 0 {
+        if old.schedule != Schedule::default() && old.scheduled_by == 0 && !who.is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "root has set the schedule, so only root can change it",
             });
@@ -128,10 +128,10 @@ fn changed(who: &Identity, old: &Fileset, change: &FilesetChange) -> Result<File
                 reason: "a schedule can keep at most 1000 snapshots",
             });
         }
-        (new.schedule, new.scheduled_by) = (schedule, who.uid);
+        (new.schedule, new.scheduled_by) = (schedule, who.author());
     }
     new.trash_seconds = change.trash_seconds.unwrap_or(old.trash_seconds);
-    if new.trash_seconds != old.trash_seconds && who.uid != 0 {
+    if new.trash_seconds != old.trash_seconds && !who.is_root() {
         return Err(MetaError::NotPermitted {
             reason: "only root can change the time of the trash",
         });
@@ -285,8 +285,7 @@ impl Operation for CreateSnapshot {
         request: &At<Vec<u8>>,
     ) -> Result<SnapshotInfo, MetaError> {
         let top = directory(txn, ctx, request.directory, ReadMode::Serializable).await?;
-        let made = snapshots::create(txn, ctx, &top, &request.what, None).await?;
-        snapshots::describe(&request.what, &made.inode)
+        snapshots::create(txn, ctx, &top, &request.what, None).await
     }
 }
 

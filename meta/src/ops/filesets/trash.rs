@@ -1,23 +1,24 @@
-//! Lists, restores and empties the trash of a directory (protocol TS3).
+//! Lists, restores and empties the trash of a directory (protocol TS3, HI2).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
-use types::rpc::meta::Restored;
 use types::{
     dentry::Name,
     fileset::SNAPSHOTS,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags},
     rpc::meta::{
-        At, EmptyTrash, ListTrash, RestoreTrash, RestoreTrashRequest, TrashPage, TrashRequest,
+        At, EmptyTrash, ListTrash, PageAt, RestoreTrash, TrashPage, TrashRestored, TrashSelection,
+        TrashWanted,
     },
+    user::Identity,
 };
 
 use super::settings;
 use crate::{
     error::MetaError,
     ops::{
-        Context, Operation,
+        Context, Operation, batch,
         history::removal,
         naming::{self, Naming},
         resolve,
@@ -26,6 +27,7 @@ use crate::{
     store::{
         self,
         filesets::{
+            fileset,
             past::Saved,
             references,
             trash::{self, TrashEntry},
@@ -39,6 +41,54 @@ const ENTRIES_MAX: usize = 26;
 
 /// The present names that it reads to find these directories.
 const LISTED_MAX: usize = 1024;
+
+/// The entries that are read at once, and how often, to get past those of other users.
+const SCANNED: (usize, usize) = (128, 128);
+
+/// Whether a user may know of an entry. The present rights alone would give a file that was removed
+/// from a private directory to all who get access later.
+fn is_visible(who: &Identity, directory: &Inode, entry: &TrashEntry) -> bool {
+    let is_own = entry.shown.removed_by == who.uid || entry.owners.contains(&who.uid);
+    entry.tree == directory.tree && (is_own || who.is_root())
+}
+
+/// The last removal of a name that a user may know of.
+async fn last_removal(
+    txn: &mut dyn Transaction,
+    who: &Identity,
+    directory: &Inode,
+    name: &[u8],
+) -> Result<TrashEntry, MetaError> {
+    let all = trash::of_name(txn, Name::new(directory.id, name), SCANNED.0).await?;
+    all.into_iter()
+        .find(|it| is_visible(who, directory, it))
+        .ok_or(MetaError::NotInTrash)
+}
+
+/// The next entries that a user may know of, and the name after which more follow. That is always
+/// one of their names, because another one would reveal a hidden entry.
+async fn visible(
+    txn: &mut dyn Transaction,
+    who: &Identity,
+    directory: &Inode,
+    last: &[u8],
+) -> Result<(Vec<TrashEntry>, Option<Vec<u8>>), MetaError> {
+    let mut last = last.to_vec();
+    for _ in 0..SCANNED.1 {
+        let mut entries = trash::list(txn, Name::new(directory.id, &last), SCANNED.0).await?;
+        let end = entries.get(SCANNED.0 - 1).map(|it| it.shown.name.clone());
+        entries.retain(|it| is_visible(who, directory, it));
+        let more = end.is_some() || entries.len() > ENTRIES_MAX;
+        entries.truncate(ENTRIES_MAX);
+        match (entries.last().map(|it| it.shown.name.clone()), end) {
+            (None, Some(end)) => last = end,
+            (next, _) => return Ok((entries, next.filter(|_| more))),
+        }
+    }
+    Err(MetaError::NotPermitted {
+        reason: "other users have removed too many files from one directory to find yours; give the path of your file or directory, or ask root",
+    })
+}
 
 /// An inode that an entry refers to. `None` if it was another name, and the file is gone by now.
 async fn inode_of(
@@ -58,17 +108,17 @@ async fn find(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     start: InodeId,
-    request: &TrashRequest,
+    request: &PageAt,
 ) -> Result<Inode, MetaError> {
     resolve::check_path(&request.path, &request.after)?;
     let mut directory = settings::directory(txn, ctx, start, ReadMode::Snapshot).await?;
     for name in &request.path {
         let found = match store::dentry::load(txn, directory.id, name, ReadMode::Snapshot).await? {
             Some(dentry) => store::inode::load(txn, dentry.inode, ReadMode::Snapshot).await?,
-            None => match trash::last(txn, Name::new(directory.id, name)).await? {
-                Some(entry) => inode_of(txn, &entry).await?,
-                None => None,
-            },
+            None => {
+                let entry = last_removal(txn, ctx.identity(), &directory, name).await?;
+                inode_of(txn, &entry).await?
+            }
         };
         directory = found
             .filter(|it| it.kind() == FileKind::Directory)
@@ -82,10 +132,11 @@ async fn find(
 /// The entries of a page with all removals of each name, and a page that has no entries yet.
 async fn read(
     txn: &mut dyn Transaction,
+    who: &Identity,
     directory: &Inode,
     last: &[u8],
 ) -> Result<(Vec<TrashEntry>, TrashPage), MetaError> {
-    let mut entries = trash::list(txn, Name::new(directory.id, last), ENTRIES_MAX).await?;
+    let (mut entries, end) = visible(txn, who, directory, last).await?;
     let (names, more) = store::dentry::list(txn, directory.id, last, LISTED_MAX).await?;
     let is_hidden = |name: &[u8]| name == SNAPSHOTS && directory.rare.top_of.is_some();
     let directories = names
@@ -94,9 +145,7 @@ async fn read(
     let mut directories =
         Vec::from_iter(directories.map(|(name, _)| name.clone()).take(ENTRIES_MAX));
     let ends = [
-        entries
-            .get(ENTRIES_MAX - 1)
-            .map(|it| it.shown.name.as_slice()),
+        end.as_deref(),
         directories.get(ENTRIES_MAX - 1).map(Vec::as_slice),
         more.then(|| names.last().map_or(last, |(name, _)| name)),
     ];
@@ -114,6 +163,14 @@ async fn read(
     ))
 }
 
+/// Ends a page after the entries that a batch has processed.
+fn end_after(page: &mut TrashPage, entries: &[TrashEntry], count: usize) {
+    if let Some(last) = entries[..count].last().filter(|_| count < entries.len()) {
+        page.directories.retain(|name| *name <= last.shown.name);
+        page.next = Some(last.shown.name.clone());
+    }
+}
+
 #[async_trait]
 impl Operation for ListTrash {
     const RECORDED: bool = false;
@@ -121,16 +178,21 @@ impl Operation for ListTrash {
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
-        request: &At<TrashRequest>,
+        request: &At<PageAt>,
     ) -> Result<TrashPage, MetaError> {
         let directory = find(txn, ctx, request.directory, &request.what).await?;
-        let (mut entries, mut page) = read(txn, &directory, &request.what.after).await?;
+        let (mut entries, mut page) =
+            read(txn, ctx.identity(), &directory, &request.what.after).await?;
         entries.dedup_by(|older, newer| older.shown.name == newer.shown.name);
-        for entry in entries {
-            if entry.is_last || inode_of(txn, &entry).await?.is_some() {
-                page.entries.push(entry.shown);
-            }
-        }
+        let shown = batch::each(txn, ctx, &entries, |txn, _, entry| {
+            Box::pin(async move {
+                let exists = entry.is_last || inode_of(txn, entry).await?.is_some();
+                Ok(exists.then(|| entry.shown.clone()))
+            })
+        })
+        .await?;
+        end_after(&mut page, &entries, shown.len());
+        page.entries.extend(shown.into_iter().flatten());
         Ok(page)
     }
 }
@@ -142,25 +204,25 @@ impl Operation for EmptyTrash {
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
-        request: &At<TrashRequest>,
+        request: &At<PageAt>,
     ) -> Result<TrashPage, MetaError> {
-        let directory = find(txn, ctx, request.directory, &request.what).await?;
-        let (entries, mut page) = read(txn, &directory, &request.what.after).await?;
-        let is_full = entries.len() == ENTRIES_MAX;
-        for entry in entries {
-            let inode = inode_of(txn, &entry).await?;
-            if permission::check_remove(
-                ctx.identity(),
-                &directory,
-                inode.as_ref().unwrap_or(&directory),
-            )
-            .is_ok()
-            {
-                removal::purge(txn, ctx, &entry).await?;
-                page.entries.push(entry.shown);
-            }
-        }
-        if is_full && !page.entries.is_empty() {
+        let directory = &find(txn, ctx, request.directory, &request.what).await?;
+        let (entries, mut page) = read(txn, ctx.identity(), directory, &request.what.after).await?;
+        let purged = batch::each(txn, ctx, &entries, |txn, ctx, entry| {
+            Box::pin(async move {
+                let inode = inode_of(txn, entry).await?;
+                let victim = inode.as_ref().unwrap_or(directory);
+                if permission::check_remove(ctx.identity(), directory, victim).is_err() {
+                    return Ok(None);
+                }
+                removal::purge(txn, ctx, entry).await?;
+                Ok(Some(entry.shown.clone()))
+            })
+        })
+        .await?;
+        end_after(&mut page, &entries, purged.len());
+        page.entries.extend(purged.into_iter().flatten());
+        if page.next.is_some() && !page.entries.is_empty() {
             // The last name may have more removals.
             (page.directories, page.next) = (Vec::new(), Some(request.what.after.clone()));
         }
@@ -176,60 +238,87 @@ impl Operation for RestoreTrash {
     async fn run(
         txn: &mut dyn Transaction,
         ctx: &Context<'_>,
-        request: &At<RestoreTrashRequest>,
-    ) -> Result<Restored, MetaError> {
-        let RestoreTrashRequest {
-            page,
-            name,
-            since_ns,
-        } = &request.what;
-        let directory = find(txn, ctx, request.directory, page).await?;
-        let mut restored = Restored::default();
-        if let Some(name) = name {
-            resolve::check_name(name)?;
-            let directory = resolve::free_name(txn, ctx.identity(), directory.id, name).await?;
-            let entry = trash::last(txn, Name::new(directory.id, name))
-                .await?
-                .ok_or(MetaError::NotInTrash)?;
-            let inode = restorable(txn, ctx, &directory, &entry).await?;
-            restore(txn, ctx, &directory, &entry, inode).await?;
-            restored.page.entries.push(entry.shown);
-            return Ok(restored);
-        }
-        let mut entries;
-        (entries, restored.page) = read(txn, &directory, &page.after).await?;
-        entries.dedup_by(|older, newer| older.shown.name == newer.shown.name);
-        for entry in entries
-            .into_iter()
-            .filter(|it| it.shown.removed_ns >= *since_ns)
-        {
-            let directory =
-                resolve::directory(txn, ctx.identity(), directory.id, ReadMode::Serializable)
-                    .await?;
-            let is_taken =
-                store::dentry::load(txn, directory.id, &entry.shown.name, ReadMode::Serializable)
-                    .await?
-                    .is_some();
-            match restorable(txn, ctx, &directory, &entry).await {
-                Ok(inode) if !is_taken => restore(txn, ctx, &directory, &entry, inode).await?,
-                Ok(_)
-                | Err(
-                    MetaError::AccessDenied { .. }
-                    | MetaError::NotPermitted { .. }
-                    | MetaError::NotInTrash
-                    | MetaError::OtherLimits,
-                ) => {
-                    restored.skipped += 1;
-                    continue;
-                }
-                Err(error) => return Err(error),
+        request: &At<(PageAt, TrashWanted)>,
+    ) -> Result<(TrashPage, TrashRestored), MetaError> {
+        let ((at, wanted), who) = (&request.what, ctx.identity());
+        let directory = find(txn, ctx, request.directory, at).await?;
+        let (mut page, mut done) = (TrashPage::default(), TrashRestored::default());
+        let selection = match wanted {
+            TrashWanted::Selected(selection) => selection,
+            TrashWanted::Name(name) => {
+                let directory = resolve::free_name(txn, who, directory.id, name).await?;
+                let entry = last_removal(txn, who, &directory, name).await?;
+                let inode = restorable(txn, ctx, &directory, &entry).await?;
+                restore(txn, ctx, &directory, &entry, inode).await?;
+                (page.entries, done.restored) = (vec![entry.shown], 1);
+                return Ok((page, done));
             }
-            restored.page.directories.extend(
-                (entry.shown.kind == FileKind::Directory).then(|| entry.shown.name.clone()),
-            );
-            restored.page.entries.push(entry.shown);
+        };
+        for &id in directory.filesets() {
+            let dropped_ns = fileset::state(txn, id).await?.dropped_ns;
+            done.may_be_incomplete |= dropped_ns > 0 && dropped_ns >= selection.since_ns;
         }
-        Ok(restored)
+        let (mut entries, mut page) = read(txn, who, &directory, &at.after).await?;
+        entries.dedup_by(|older, newer| older.shown.name == newer.shown.name);
+        let results = batch::each(txn, ctx, &entries, |txn, ctx, entry| {
+            Box::pin(restore_selected(txn, ctx, entry, selection))
+        })
+        .await?;
+        end_after(&mut page, &entries, results.len());
+        for (TrashEntry { shown, .. }, result) in entries.into_iter().zip(results) {
+            done.merge(result);
+            if result.restored > 0 && shown.kind == FileKind::Directory {
+                page.directories.push(shown.name);
+            }
+        }
+        Ok((page, done))
+    }
+}
+
+/// Restores the last removal of a name if it is selected.
+async fn restore_selected(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    entry: &TrashEntry,
+    selection: &TrashSelection,
+) -> Result<TrashRestored, MetaError> {
+    let (shown, none) = (&entry.shown, TrashRestored::default());
+    let taken =
+        store::dentry::load(txn, entry.directory, &shown.name, ReadMode::Serializable).await?;
+    // Earlier versions of a present file are not worth a mention.
+    let left = u64::from(taken.is_none());
+    if shown.is_temporary && (!selection.with_temporary || taken.is_some()) {
+        return Ok(TrashRestored {
+            temporary: left,
+            ..none
+        });
+    }
+    if shown.removed_ns < selection.since_ns
+        || selection.user.is_some_and(|user| user != shown.removed_by)
+    {
+        return Ok(TrashRestored {
+            unselected: left,
+            ..none
+        });
+    }
+    let directory =
+        resolve::directory(txn, ctx.identity(), entry.directory, ReadMode::Serializable).await?;
+    match restorable(txn, ctx, &directory, entry).await {
+        Ok(inode) if taken.is_none() => {
+            restore(txn, ctx, &directory, entry, inode).await?;
+            Ok(TrashRestored {
+                restored: 1,
+                ..none
+            })
+        }
+        Ok(_)
+        | Err(
+            MetaError::AccessDenied { .. }
+            | MetaError::NotPermitted { .. }
+            | MetaError::NotInTrash
+            | MetaError::OtherLimits,
+        ) => Ok(TrashRestored { refused: 1, ..none }),
+        Err(error) => Err(error),
     }
 }
 
@@ -242,11 +331,15 @@ async fn restorable(
 ) -> Result<InodeId, MetaError> {
     let inode = inode_of(txn, entry).await?.ok_or(MetaError::NotInTrash)?;
     permission::check_remove(ctx.identity(), directory, &inode)?;
+    // The file has lived on under another name, and may have got content that the caller never saw.
+    if !entry.is_last || inode.rare.trashed_ns != Some(entry.shown.removed_ns) {
+        permission::check_owner(ctx.identity(), &inode)?;
+    }
     let (own, other) = (
         store::limit::load_member(txn, inode.id).await?.tops,
         store::limit::member(txn, directory).await?.tops,
     );
-    if inode.nlink > 0 && (own != other || other.cache.is_some()) {
+    if inode.nlink > 0 && (own.quota != other.quota || other.cache.is_some()) {
         return Err(MetaError::OtherLimits);
     }
     Ok(inode.id)

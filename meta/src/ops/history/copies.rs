@@ -21,7 +21,7 @@ use crate::{
 
 /// Gives an inode the owner and the mode that it has in a clone with this origin. Returns whether
 /// it loses its privileges.
-pub(crate) fn adapt(origin: &Origin, inode: &mut Inode) -> bool {
+fn adapt(origin: &Origin, inode: &mut Inode) -> bool {
     // Otherwise a user could keep a privileged program of another one, also after that has been
     // repaired.
     let is_unprivileged =

@@ -11,7 +11,7 @@ use types::{
 use super::writers;
 use crate::{
     error::{MetaError, Need},
-    ops::Context,
+    ops::{Context, batch},
     store::{
         self,
         filesets::{
@@ -37,7 +37,7 @@ const LABEL_CHARACTERS_MAX: usize = 1024;
 
 fn most_for(ctx: &Context<'_>) -> usize {
     FILESETS_MAX
-        - if ctx.identity().uid == 0 {
+        - if ctx.identity().is_root() {
             0
         } else {
             KEPT_FOR_ROOT
@@ -55,15 +55,17 @@ async fn most_in(txn: &mut dyn Transaction, id: FilesetId) -> Result<usize, Meta
     Ok(FILESETS_MAX - if is_of_user { KEPT_FOR_ROOT } else { 0 })
 }
 
-/// Whether filesets leave an inode out: it belongs to a cache or a data set, or lies in
-/// `.snapshots`.
+/// Whether filesets leave an inode out: it is a directory of a cache, belongs to a data set, or
+/// lies in `.snapshots`. A file of a cache can have another name in a fileset, and then belongs to
+/// it.
 pub(crate) async fn is_left_out(
     txn: &mut dyn Transaction,
     inode: &Inode,
 ) -> Result<bool, MetaError> {
     Ok(inode.data_set.is_some()
         || inode.is_in_snapshot()
-        || store::limit::member(txn, inode).await?.tops.cache.is_some())
+        || inode.kind() == FileKind::Directory
+            && store::limit::member(txn, inode).await?.tops.cache.is_some())
 }
 
 /// Gives an inode this list, and stores it if that changes it. The caller has read it for conflict.
@@ -289,7 +291,7 @@ pub(crate) async fn begin(
         },
     );
     top.rare.edit().top_of = Some(id);
-    top.rare.edit().is_made_by_user = ctx.identity().uid != 0;
+    top.rare.edit().is_made_by_user = !ctx.identity().is_root();
     let wanted = [top.filesets(), &[id]].concat();
     set(txn, top, wanted, most_for(ctx)).await?;
     if store::dentry::is_empty(txn, top.id).await? {
@@ -346,28 +348,42 @@ pub(crate) async fn leave_for_cache(
 ///
 /// # Errors
 /// TooManyFilesets.
-pub(crate) async fn walk(txn: &mut dyn Transaction, id: FilesetId) -> Result<bool, MetaError> {
-    let mut left = txn.batch_size(WALKED_AT_ONCE);
+pub(crate) async fn walk(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: FilesetId,
+) -> Result<bool, MetaError> {
+    let limit = txn.batch_size(WALKED_AT_ONCE);
     // Not those that this transaction adds: a name that is created in one of them meanwhile would
     // be missed.
-    let directories = work::list(txn, id, Work::Walk, InodeId(0), left.div_ceil(4)).await?;
+    let directories = work::list(txn, id, Work::Walk, InodeId(0), limit.div_ceil(4)).await?;
     let most = most_in(txn, id).await?;
+    kv::rehearse(txn, &directories, |txn, (directory, last)| {
+        Box::pin(store::dentry::list(txn, *directory, last, limit))
+    })
+    .await;
+    // `None` stands for the end of a directory.
+    let mut steps = Vec::new();
     for (directory, last) in &directories {
-        let (names, more) = store::dentry::list(txn, *directory, last, left.max(1)).await?;
-        store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
-        for (_, dentry) in &names {
-            add(txn, dentry.inode, id, most).await?;
-        }
-        match names.last() {
-            Some((name, _)) if more => work::store(txn, id, Work::Walk, *directory, name),
-            None if more => {}
-            _ => work::clear(txn, id, Work::Walk, *directory),
-        }
-        left = left.saturating_sub(names.len());
-        if left == 0 {
+        let (names, more) = store::dentry::list(txn, *directory, last, limit).await?;
+        let names = names.into_iter().map(Some).chain((!more).then_some(None));
+        steps.extend(names.map(|named| (*directory, named)));
+        if steps.len() >= limit {
             break;
         }
     }
+    batch::each(txn, ctx, &steps, |txn, _, (directory, named)| {
+        Box::pin(async move {
+            if let Some((name, dentry)) = named {
+                add(txn, dentry.inode, id, most).await?;
+                work::store(txn, id, Work::Walk, *directory, name);
+            } else {
+                work::clear(txn, id, Work::Walk, *directory);
+            }
+            Ok(())
+        })
+    })
+    .await?;
     Ok(!directories.is_empty())
 }
 

@@ -13,7 +13,7 @@ use types::{
 use super::membership;
 use crate::{
     error::MetaError,
-    ops::Context,
+    ops::{Context, batch},
     store::{
         self,
         filesets::{
@@ -33,6 +33,15 @@ pub(crate) fn trash_period(fileset: &Fileset) -> Duration {
     Duration::from_secs(fileset.trash_seconds.clamp(1, 60))
 }
 
+/// How a name was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removed {
+    /// It comes back with its directory.
+    Plain,
+    /// See `Trashed::is_temporary`.
+    Temporary,
+}
+
 /// Puts a name into the trash, if a fileset of its inode has one. The number of names is the new
 /// one. The caller stores the inode.
 pub(crate) async fn keep_name(
@@ -40,6 +49,7 @@ pub(crate) async fn keep_name(
     ctx: &Context<'_>,
     inode: &mut Inode,
     name: Name<'_>,
+    how: Removed,
 ) -> Result<(), MetaError> {
     if !inode.has_filesets() {
         return Ok(());
@@ -49,12 +59,20 @@ pub(crate) async fn keep_name(
     let Some((id, fileset)) = longest.filter(|(_, it)| it.trash_seconds > 0) else {
         return Ok(());
     };
-    let (is_last, removed_ns) = (inode.nlink == 0, ctx.now_ns);
+    let directory = store::inode::require(txn, name.directory, ReadMode::Snapshot).await?;
+    // The collector empties a tree on behalf of the request that has removed it (protocol HI2).
+    let (removed_ns, removed_by) = match entry_of(txn, &directory).await? {
+        Some(above) => (above.shown.removed_ns, above.shown.removed_by),
+        None => (ctx.now_ns, ctx.identity().uid),
+    };
+    let is_last = inode.nlink == 0;
     let entry = TrashEntry {
         fileset: id,
         directory: name.directory,
         inode: inode.id,
         is_last,
+        owners: [inode.uid, directory.uid],
+        tree: directory.tree,
         bytes: if is_last {
             store::limit::data_of(inode)
         } else {
@@ -63,16 +81,17 @@ pub(crate) async fn keep_name(
         shown: Trashed {
             name: name.name.to_vec(),
             removed_ns,
-            removed_by: ctx.identity().uid,
+            removed_by,
             kind: inode.kind(),
             length: inode.length(),
+            is_temporary: how == Removed::Temporary,
         },
     };
     entry.store(txn);
     tasks::add(
         txn,
         Task::Maintain(id),
-        tasks::next(removed_ns, trash_period(&fileset)),
+        tasks::next(ctx.now_ns, trash_period(&fileset)),
     );
     if is_last {
         inode.rare.edit().trashed_ns = Some(removed_ns);
@@ -116,7 +135,7 @@ async fn forget_history(
         return release(txn, ctx, inode).await;
     };
     if removed_ns != ctx.now_ns && inode.kind() == FileKind::File {
-        measure_again(txn, inode, removed_ns).await?;
+        measure_again(txn, inode).await?;
     }
     let mut saved = Saved::of(txn, inode.clone()).await?;
     if !inode.has_layers() {
@@ -133,18 +152,31 @@ async fn forget_history(
     Ok(())
 }
 
-/// Corrects the entry of a file that was still open when it was removed.
-async fn measure_again(
+/// The entry of the trash that has the last name of an inode.
+async fn entry_of(
     txn: &mut dyn Transaction,
-    file: &Inode,
-    removed_ns: u64,
-) -> Result<(), MetaError> {
-    for &id in file.filesets() {
-        if let Some(mut entry) = trash::of_removal(txn, id, removed_ns, file.id).await? {
-            entry.clear(txn);
-            (entry.bytes, entry.shown.length) = (store::limit::data_of(file), file.length());
-            entry.store(txn);
+    inode: &Inode,
+) -> Result<Option<TrashEntry>, MetaError> {
+    let Some(removed_ns) = inode.rare.trashed_ns else {
+        return Ok(None);
+    };
+    for &id in inode.filesets() {
+        if let Some(entry) = trash::of_removal(txn, id, removed_ns, inode.id).await? {
+            return Ok(Some(entry));
         }
+    }
+    Ok(None)
+}
+
+/// Corrects the entry of a file that was still open when it was removed.
+async fn measure_again(txn: &mut dyn Transaction, file: &Inode) -> Result<(), MetaError> {
+    let size = (store::limit::data_of(file), file.length());
+    if let Some(mut entry) = entry_of(txn, file).await?
+        && (entry.bytes, entry.shown.length) != size
+    {
+        entry.clear(txn);
+        (entry.bytes, entry.shown.length) = size;
+        entry.store(txn);
     }
     Ok(())
 }
@@ -167,6 +199,18 @@ async fn release(
         ctx.add_task(txn, Task::FillClones(top.id, ctx.now_ns));
     }
     Ok(())
+}
+
+/// Removes the first of these entries for good, and returns their number.
+pub(crate) async fn purge_some(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    entries: &[TrashEntry],
+) -> Result<usize, MetaError> {
+    let purged = batch::each(txn, ctx, entries, |txn, ctx, it| {
+        Box::pin(purge(txn, ctx, it))
+    });
+    Ok(purged.await?.len())
 }
 
 /// Removes an entry of the trash for good, and its inode if it is the one that keeps it.

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// An inode in a snapshot.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Seen {
     /// It has changed since.
     Saved(Saved),
@@ -117,11 +117,9 @@ pub async fn entries(
         .into_iter()
         .filter(|(name, (_, stamp))| is_inside(name) && *stamp < origin.snapshot.number);
     let mut found = BTreeMap::from_iter(present.map(|(name, (dentry, _))| (name, dentry)));
-    for name in saved
-        .into_iter()
-        .filter(|name| is_inside(name))
-        .collect::<Vec<_>>()
-    {
+    let saved = Vec::from_iter(saved.into_iter().filter(|name| is_inside(name)));
+    kv::rehearse(txn, &saved, |txn, name| Box::pin(entry(txn, origin, name))).await;
+    for name in saved {
         match entry(txn, origin, &name).await? {
             Some(dentry) => found.insert(name, dentry),
             None => found.remove(&name),
@@ -154,6 +152,7 @@ pub async fn check_missing(
     let Some(origin) = directory.origin() else {
         return Ok(());
     };
+    kv::rehearse(txn, names, |txn, name| Box::pin(find(txn, origin, name))).await;
     let mut unfilled = Vec::new();
     for name in names {
         unfilled.extend(find(txn, origin, name).await?.map(|_| name.to_vec()));

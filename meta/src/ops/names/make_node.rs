@@ -51,7 +51,7 @@ impl Operation for MakeNode {
             // every user to create it.
             SpecialKind::CharacterDevice if *device == 0 => 0,
             SpecialKind::CharacterDevice | SpecialKind::BlockDevice => {
-                if ctx.identity().uid != 0 {
+                if !ctx.identity().is_root() {
                     return Err(MetaError::NotPermitted {
                         reason: "only the superuser can create devices",
                     });

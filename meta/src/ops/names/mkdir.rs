@@ -3,7 +3,6 @@
 use async_trait::async_trait;
 use kv::Transaction;
 use types::{
-    dentry::Name,
     inode::{FileKind, InodeData},
     lease::Fact,
     rpc::meta::{Mkdir, MkdirRequest, NewName},
@@ -11,7 +10,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name, snapshots},
+    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name},
     rules::permission,
     store,
 };
@@ -28,8 +27,8 @@ impl Operation for Mkdir {
     fn seen(request: &MkdirRequest, made: &NewName) -> Vec<Fact> {
         let inodes = [&made.inode, &made.directory];
         let mut seen = seen_name(request.parent, &request.name, &inodes);
-        // The new directory has no names, unless it is a snapshot.
-        seen.extend((!made.inode.is_in_snapshot()).then_some(Fact::Names(made.inode.id)));
+        // The new directory has no names.
+        seen.push(Fact::Names(made.inode.id));
         seen
     }
 
@@ -44,12 +43,7 @@ impl Operation for Mkdir {
             mode,
             umask,
         } = request;
-        let directory = match resolve::free_name(txn, ctx.identity(), *parent, name).await {
-            Err(MetaError::InSnapshot) => {
-                return Box::pin(snapshots::mkdir(txn, ctx, Name::new(*parent, name))).await;
-            }
-            found => found?,
-        };
+        let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
         let (who, kind) = (ctx.identity(), FileKind::Directory);
         let owner = permission::of_new(who, &directory, kind, *mode, *umask);
         let layout = match &directory.data {

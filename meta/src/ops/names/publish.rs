@@ -145,6 +145,7 @@ async fn remove_replaced(
         parent: request.parent,
         name: request.name.clone(),
         hold: request.hold.clone(),
+        is_temporary: true,
     };
     match Unlink::run(txn, ctx, &unlink).await {
         Err(MetaError::NotFound { .. }) => Ok(None),

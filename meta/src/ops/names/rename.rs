@@ -22,6 +22,7 @@ use crate::{
     ops::{
         Context, Operation,
         history::membership,
+        history::removal::Removed,
         naming::{self, Naming},
         resolve,
         resolve::{Found, NameLookup},
@@ -221,13 +222,22 @@ async fn replace(
                 ctx,
                 new.inode,
                 Name::new(request.new_parent, &request.new_name),
+                Removed::Temporary,
             )
             .await?;
             None
         }
         [false, false] => {
             let name = Name::new(request.new_parent, &request.new_name);
-            unlink::drop_link(txn, ctx, new.inode, name, request.hold.as_ref()).await?
+            unlink::drop_link(
+                txn,
+                ctx,
+                new.inode,
+                name,
+                request.hold.as_ref(),
+                Removed::Temporary,
+            )
+            .await?
         }
     };
     put(txn, ctx, request, old, &new.directory).await?;

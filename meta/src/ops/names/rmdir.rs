@@ -15,7 +15,10 @@ use crate::{
     error::MetaError,
     ops::{
         Context, Operation,
-        history::{removal, view},
+        history::{
+            removal::{self, Removed},
+            view,
+        },
         naming, resolve, seen_change, snapshots,
     },
     rules::permission,
@@ -42,23 +45,19 @@ impl Operation for Rmdir {
         let NameRequest { parent, name } = request;
         let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
         let inode = found.inode.id;
-        if found.directory.rare.snapshots_of.is_some() {
-            Box::pin(snapshots::remove(
-                txn,
-                ctx,
-                &found.directory,
-                name,
-                found.inode,
-            ))
-            .await?;
-        } else {
-            permission::check_remove_empty(ctx.identity(), &found.directory, &found.inode)?;
-            if found.inode.kind() != FileKind::Directory {
-                return Err(MetaError::NotDirectory { inode });
-            }
-            remove_named(txn, ctx, found.inode, Name::new(*parent, name)).await?;
-            naming::remove_name(txn, ctx, &found.directory, name).await?;
+        permission::check_remove_empty(ctx.identity(), &found.directory, &found.inode)?;
+        if found.inode.kind() != FileKind::Directory {
+            return Err(MetaError::NotDirectory { inode });
         }
+        remove_named(
+            txn,
+            ctx,
+            found.inode,
+            Name::new(*parent, name),
+            Removed::Plain,
+        )
+        .await?;
+        naming::remove_name(txn, ctx, &found.directory, name).await?;
         Ok(ChangedNames {
             directories: vec![store::merge_content(txn, found.directory).await?],
             inodes: vec![inode],
@@ -73,12 +72,13 @@ pub(crate) async fn remove_named(
     ctx: &Context<'_>,
     mut directory: Inode,
     name: Name<'_>,
+    how: Removed,
 ) -> Result<(), MetaError> {
     view::check_filled(&directory)?;
     if directory.has_filesets() {
         Box::pin(snapshots::release_top(txn, ctx, &directory)).await?;
         directory.nlink = 0;
-        Box::pin(removal::keep_name(txn, ctx, &mut directory, name)).await?;
+        Box::pin(removal::keep_name(txn, ctx, &mut directory, name, how)).await?;
     }
     store::subdirectories::count(txn, name.directory, -1);
     remove_empty(txn, ctx, &directory).await

@@ -11,7 +11,10 @@ use types::{
     rpc::meta::{ChangedNames, Hold, Unlink, UnlinkRequest},
 };
 
-use crate::ops::{history::removal, naming};
+use crate::ops::{
+    history::removal::{self, Removed},
+    naming,
+};
 use crate::{
     error::MetaError,
     ops::{Context, Operation, counting, files::open, resolve, seen_change},
@@ -40,7 +43,17 @@ impl Operation for Unlink {
         ctx: &Context<'_>,
         request: &UnlinkRequest,
     ) -> Result<ChangedNames, MetaError> {
-        let UnlinkRequest { parent, name, hold } = request;
+        let UnlinkRequest {
+            parent,
+            name,
+            hold,
+            is_temporary,
+        } = request;
+        let how = if *is_temporary {
+            Removed::Temporary
+        } else {
+            Removed::Plain
+        };
         let found = resolve::existing_name(txn, ctx.identity(), *parent, name).await?;
         permission::check_remove(ctx.identity(), &found.directory, &found.inode)?;
         let inode = found.inode.id;
@@ -54,6 +67,7 @@ impl Operation for Unlink {
             found.inode,
             Name::new(*parent, name),
             hold.as_ref(),
+            how,
         )
         .await?;
         Ok(ChangedNames {
@@ -72,12 +86,13 @@ pub(crate) async fn drop_link(
     mut inode: Inode,
     name: Name<'_>,
     hold: Option<&Hold>,
+    how: Removed,
 ) -> Result<Option<InodeId>, MetaError> {
     inode.nlink = inode.nlink.saturating_sub(1);
     inode.times.changed(ctx.now_ns);
     counting::unlinked(txn, &mut inode, name).await?;
     if inode.has_filesets() {
-        Box::pin(removal::keep_name(txn, ctx, &mut inode, name)).await?;
+        Box::pin(removal::keep_name(txn, ctx, &mut inode, name, how)).await?;
     }
     if inode.nlink > 0 {
         store::inode::store(txn, &inode);

@@ -23,7 +23,8 @@ use super::caches::SECOND_NS;
 use crate::{
     error::MetaError,
     ops::{
-        Context, counting,
+        Context, batch, counting,
+        history::removal::Removed,
         names::{rename::DEPTH_MAX, rmdir, unlink},
         naming,
     },
@@ -164,7 +165,7 @@ pub(crate) async fn evict(
     eviction.rehearse(&entries, kept_bytes, expired_ns).await?;
     for (turn_ns, inode) in entries {
         let is_busy = eviction.search.walk.is_some() || eviction.visits >= page;
-        if is_busy || eviction.is_reordered {
+        if is_busy || eviction.is_reordered || batch::is_full(eviction.txn) {
             break;
         }
         if eviction.search.stayed.contains(&inode) {
@@ -383,7 +384,15 @@ impl<'a> Eviction<'a> {
     ) -> Result<(), MetaError> {
         store::dentry::clear_unsaved(self.txn, parent, name);
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
-        unlink::drop_link(self.txn, self.ctx, inode, Name::new(parent, name), None).await?;
+        unlink::drop_link(
+            self.txn,
+            self.ctx,
+            inode,
+            Name::new(parent, name),
+            None,
+            Removed::Temporary,
+        )
+        .await?;
         limit::add(self.txn, self.id, Counter::Removals, 1);
         if member.names.len() <= 1 {
             self.bytes = self.bytes.saturating_sub(member.cached);
@@ -502,7 +511,7 @@ impl<'a> Eviction<'a> {
             return Ok(true);
         }
         let removes = walk.member.removal == Removal::Now;
-        let (names, more) = store::dentry::list(self.txn, directory, &after, self.page).await?;
+        let (names, mut more) = store::dentry::list(self.txn, directory, &after, self.page).await?;
         let files = names
             .iter()
             .take_while(|it| it.1.kind != FileKind::Directory);
@@ -514,6 +523,11 @@ impl<'a> Eviction<'a> {
         .await;
         let mut after = after;
         for (name, dentry) in names {
+            // A file with another name in a fileset is saved for its snapshots.
+            if batch::is_full(self.txn) {
+                (self.visits, more) = (self.page * PAGES_MAX, true);
+                break;
+            }
             self.visits += 1;
             after = name;
             // Every change of the name writes the inode, so this read conflicts with it.

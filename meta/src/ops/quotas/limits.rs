@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Name,
+    id::InodeId,
     id::ROOT_INODE,
     inode::{FileKind, Inode, InodeData},
     limit::{LimitId, LimitKind, LimitedDirectory, Limits},
@@ -16,7 +17,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, counting, history::membership, resolve},
+    ops::{Context, Operation, batch, counting, history::membership, resolve},
     rules::permission::{self, Access},
     store::{
         self,
@@ -39,7 +40,7 @@ impl Operation for SetQuota {
         ctx: &Context<'_>,
         request: &SetLimitsRequest,
     ) -> Result<bool, MetaError> {
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can set a quota",
             });
@@ -159,48 +160,60 @@ impl Operation for Recount {
         let above = limit::member(txn, &directory).await?.tops.get(kind);
         let count = txn.batch_size(PAGE);
         let (names, more) = store::dentry::list(txn, directory.id, &request.after, count).await?;
-        if txn.is_remote() {
-            let keys = names.iter().map(|(_, it)| {
-                [
-                    store::inode::key(it.inode).to_vec(),
-                    limit::member_key(it.inode),
-                ]
-            });
-            txn.prefetch(Vec::from_iter(keys.flatten()).into()).await?;
-        }
-        let last = names.last().filter(|_| more);
-        let mut reply = RecountReply {
-            names: names.len() as u64,
+        let directory = &directory;
+        let counted = batch::each(txn, ctx, &names, |txn, ctx, named| {
+            Box::pin(recount_name(txn, ctx, directory, named, kind, above))
+        })
+        .await?;
+        let last = names[..counted.len()]
+            .last()
+            .filter(|_| more || counted.len() < names.len());
+        Ok(RecountReply {
+            names: counted.len() as u64,
             last: last.map(|(name, _)| name.clone()),
-            ..RecountReply::default()
-        };
-        let owns = |inode: &Inode| permission::check_owner(who, inode).is_ok();
-        for (name, dentry) in names {
-            // Every change of the name writes the inode, so this read conflicts with it.
-            let found = store::inode::load(txn, dentry.inode, mode).await?;
-            let Some(mut inode) =
-                found.filter(|inode| inode.data_set.is_none() && !inode.is_in_snapshot())
-            else {
-                continue;
-            };
-            let old = limit::member(txn, &inode).await?;
-            let (mut tops, is_directory) = (old.tops, inode.kind() == FileKind::Directory);
-            // A user must not let a cache remove files that this user could not remove.
-            let is_foreign = !owns(&directory) || is_directory && !owns(&inode);
-            let is_top = *tops.top_mut(kind) == Some(inode.id);
-            // The content of a fileset must not be removed behind the back of its snapshots.
-            let is_foreign = is_foreign
-                || inode.has_filesets()
-                    && !fileset::load_all(txn, inode.filesets()).await?.is_empty();
-            if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
-                continue;
-            }
-            let location = Name::new(directory.id, &name);
-            recount(txn, ctx, &mut inode, &old, kind, above, location).await?;
-            reply.directories.extend(is_directory.then_some(inode.id));
-        }
-        Ok(reply)
+            directories: counted.into_iter().flatten().collect(),
+        })
     }
+}
+
+/// Counts one entry of a directory. Returns it if its own entries have to be counted too.
+async fn recount_name(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    (name, dentry): &store::dentry::Named,
+    kind: LimitKind,
+    above: Option<LimitId>,
+) -> Result<Option<InodeId>, MetaError> {
+    // Every change of the name writes the inode, so this read conflicts with it.
+    let found = store::inode::load(txn, dentry.inode, ReadMode::Serializable).await?;
+    let Some(mut inode) = found.filter(|inode| inode.data_set.is_none() && !inode.is_in_snapshot())
+    else {
+        return Ok(None);
+    };
+    let owns = |inode: &Inode| permission::check_owner(ctx.identity(), inode).is_ok();
+    let old = limit::member(txn, &inode).await?;
+    let (mut tops, is_directory) = (old.tops, inode.kind() == FileKind::Directory);
+    // A user must not let a cache remove files that this user could not remove.
+    let is_foreign = !owns(directory) || is_directory && !owns(&inode);
+    let is_top = *tops.top_mut(kind) == Some(inode.id);
+    // The content of a fileset must not be removed behind the back of its snapshots.
+    let is_foreign = is_foreign
+        || inode.has_filesets() && !fileset::load_all(txn, inode.filesets()).await?.is_empty();
+    if is_top || is_foreign && kind == LimitKind::Cache && above.is_some() {
+        return Ok(None);
+    }
+    recount(
+        txn,
+        ctx,
+        &mut inode,
+        &old,
+        kind,
+        above,
+        Name::new(directory.id, name),
+    )
+    .await?;
+    Ok(is_directory.then_some(inode.id))
 }
 
 /// Makes an inode count for the limits of one kind that the directory of this name has.

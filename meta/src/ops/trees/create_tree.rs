@@ -27,7 +27,7 @@ impl Operation for CreateTree {
         request: &InodeRequest,
     ) -> Result<Inode, MetaError> {
         let refused = |reason| Err(MetaError::InvalidArgument { reason });
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can create a tree",
             });

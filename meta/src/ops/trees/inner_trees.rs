@@ -178,7 +178,7 @@ pub(crate) async fn find(
     name: &[u8],
 ) -> Result<Option<Inode>, MetaError> {
     let refused = |reason| Err(MetaError::NotPermitted { reason });
-    if ctx.identity().uid != 0 {
+    if !ctx.identity().is_root() {
         return refused("only the superuser can manage the trees inside of a tree");
     }
     let (directory, named) = match resolve::lookup_name(txn, ctx.identity(), parent, name).await? {

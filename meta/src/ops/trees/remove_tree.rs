@@ -16,8 +16,8 @@ use types::{
 use crate::{
     error::MetaError,
     ops::{
-        Context, Operation,
-        history::removal,
+        Context, Operation, batch,
+        history::removal::{self, Removed},
         names::{rmdir, unlink},
         naming,
         resolve::{self, Found},
@@ -47,7 +47,7 @@ impl Operation for RemoveTree {
         ctx: &Context<'_>,
         request: &NameRequest,
     ) -> Result<(), MetaError> {
-        if ctx.identity().uid != 0 {
+        if !ctx.identity().is_root() {
             return Err(MetaError::NotPermitted {
                 reason: "only the superuser can remove a whole tree, because permissions inside it are not checked",
             });
@@ -152,14 +152,11 @@ pub async fn empty(
         rmdir::remove_empty(txn, ctx, &closed).await?;
         return Ok(true);
     }
-    let (fork, directory) = (&ctx.fork(), &closed);
-    kv::rehearse(txn, &names, |txn, named| {
-        Box::pin(remove_name(txn, fork, directory, named))
+    let closed = &closed;
+    batch::each(txn, ctx, &names, |txn, ctx, named| {
+        Box::pin(remove_name(txn, ctx, closed, named))
     })
-    .await;
-    for named in &names {
-        remove_name(txn, ctx, directory, named).await?;
-    }
+    .await?;
     Ok(false)
 }
 
@@ -173,7 +170,7 @@ async fn remove_name(
     let name = Name::new(directory.id, name);
     match store::inode::load(txn, dentry.inode, ReadMode::Serializable).await? {
         Some(inode) if inode.kind() == FileKind::Directory => close(txn, ctx, inode, name).await,
-        Some(inode) => unlink::drop_link(txn, ctx, inode, name, None)
+        Some(inode) => unlink::drop_link(txn, ctx, inode, name, None, Removed::Plain)
             .await
             .map(drop),
         None => Ok(()),
@@ -188,7 +185,7 @@ pub(super) async fn close(
     name: Name<'_>,
 ) -> Result<(), MetaError> {
     directory.nlink = 0;
-    removal::keep_name(txn, ctx, &mut directory, name).await?;
+    removal::keep_name(txn, ctx, &mut directory, name, Removed::Plain).await?;
     naming::detach(txn, ctx, directory);
     Ok(())
 }

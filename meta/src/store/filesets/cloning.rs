@@ -20,9 +20,9 @@ pub(in crate::store) const PARTS: [u8; 4] = *b"CLNP";
 /// A clone under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cloning {
-    /// The directory in which it gets its name, or whose entries it replaces.
+    /// The directory in which it gets its name.
     pub parent: InodeId,
-    /// Empty in the second case.
+    /// That name.
     pub name: Vec<u8>,
     /// The user who makes it.
     pub creator: u32,
@@ -30,9 +30,6 @@ pub struct Cloning {
     pub names: u64,
     /// When its last step was made, in nanoseconds since 1970.
     pub alive_ns: u64,
-    /// A restore has begun to change the directory. The names up to this one are in the snapshot
-    /// too.
-    pub replaced: Option<Vec<u8>>,
 }
 
 impl Versioned for Cloning {
@@ -44,12 +41,9 @@ impl Versioned for Cloning {
 pub enum Part {
     /// A directory of the clone that is not filled yet. The value is empty.
     Unfilled = 0,
-    /// A directory whose content a restore has to check before it replaces it. The value is the
-    /// last name that is checked.
-    Unchecked = 1,
     /// A file of the snapshot that has several names. The value is the id of its copy,
     /// little-endian.
-    Linked = 2,
+    Linked = 1,
 }
 
 /// A clone under way. Conflicts when it changes.
@@ -88,22 +82,16 @@ pub fn set_part(
     }
 }
 
-/// The first part of a kind, with its value.
-pub async fn next_part(
+/// A directory of a clone that is not filled yet.
+pub async fn next_unfilled(
     txn: &mut dyn Transaction,
     top: InodeId,
-    part: Part,
-) -> Result<Option<(InodeId, Vec<u8>)>, MetaError> {
-    let items = first(
-        txn,
-        range_of(PARTS, &[top.0, part as u64]),
-        1,
-        ReadMode::Serializable,
-    )
-    .await?;
+) -> Result<Option<InodeId>, MetaError> {
+    let range = range_of(PARTS, &[top.0, Part::Unfilled as u64]);
+    let items = first(txn, range, 1, ReadMode::Serializable).await?;
     items
         .first()
-        .map(|(key, value)| Ok((InodeId(split::<3>(key)?.0[2]), value.to_vec())))
+        .map(|(key, _)| Ok(InodeId(split::<3>(key)?.0[2])))
         .transpose()
 }
 

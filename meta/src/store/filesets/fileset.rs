@@ -77,6 +77,8 @@ pub struct State {
     pub missed: Option<String>,
     /// When entries of the trash were last removed before their time. 0: never
     pub shortened_ns: u64,
+    /// The time of the newest removal that the trash has dropped. 0: none
+    pub dropped_ns: u64,
 }
 
 impl Versioned for State {

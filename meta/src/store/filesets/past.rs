@@ -7,8 +7,6 @@
 //! A record with the stamp `a` that is saved under `b` belongs to the snapshots above `a` up to
 //! `b`.
 
-use std::collections::BTreeMap;
-
 use common::env::Mistake;
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
@@ -288,15 +286,12 @@ pub async fn inodes_of(
         .collect()
 }
 
-/// Passes some records of a removed snapshot on to older ones, or deletes them. Returns whether
-/// there were any.
-pub async fn pass_on(
+/// The keys in `PSTL` of up to `limit` records that are saved under a snapshot.
+pub async fn listed(
     txn: &mut dyn Transaction,
-    env: &common::env::Env,
     number: u64,
     limit: usize,
-    now_ns: u64,
-) -> Result<bool, MetaError> {
+) -> Result<Vec<Vec<u8>>, MetaError> {
     let listed = first(
         txn,
         range_of(LIST, &[number]),
@@ -304,40 +299,38 @@ pub async fn pass_on(
         ReadMode::Serializable,
     )
     .await?;
-    let mut older = BTreeMap::new();
-    for (entry, _) in &listed {
-        let start = split::<1>(entry)?.1;
-        let key = numbered(start, number);
-        let value = txn.get(&key, ReadMode::Serializable).await?;
-        txn.clear(entry);
-        txn.clear(&key);
-        let Some(value) = value else { continue };
-        let saved: Option<Saved> = start
-            .starts_with(&INODES)
-            .then(|| decode(&key, &value))
-            .transpose()?;
-        let membership = match &saved {
-            Some(saved) => saved.inode.rare.membership.clone(),
-            None => decode::<SavedName>(&key, &value)?.membership,
-        };
-        let mut heir = 0;
-        for fileset in membership.filesets {
-            let known = match older.get(&fileset) {
-                Some(known) => *known,
-                None => snapshot::before(txn, fileset, number).await?,
-            };
-            older.insert(fileset, known);
-            heir = heir.max(known);
-        }
-        match saved {
-            _ if heir > membership.stamp && !env.makes_mistake(Mistake::DropHistory) => {
-                put(txn, start, heir, &value)
-            }
-            Some(saved) => {
-                references::release_all(txn, &saved.inode, saved.holder(), now_ns).await?
-            }
-            None => {}
-        }
+    Ok(listed.iter().map(|(key, _)| key.to_vec()).collect())
+}
+
+/// Passes such a record of a removed snapshot on to an older one, or deletes it.
+pub async fn pass_on(
+    txn: &mut dyn Transaction,
+    env: &common::env::Env,
+    listed: &[u8],
+    now_ns: u64,
+) -> Result<(), MetaError> {
+    let ([number], start) = split(listed)?;
+    let key = numbered(start, number);
+    let value = txn.get(&key, ReadMode::Serializable).await?;
+    txn.clear(listed);
+    txn.clear(&key);
+    let Some(value) = value else { return Ok(()) };
+    let saved: Option<Saved> = start
+        .starts_with(&INODES)
+        .then(|| decode(&key, &value))
+        .transpose()?;
+    let membership = match &saved {
+        Some(saved) => saved.inode.rare.membership.clone(),
+        None => decode::<SavedName>(&key, &value)?.membership,
+    };
+    let mut heir = 0;
+    for fileset in membership.filesets {
+        heir = heir.max(snapshot::before(txn, fileset, number).await?);
     }
-    Ok(!listed.is_empty())
+    if heir > membership.stamp && !env.makes_mistake(Mistake::DropHistory) {
+        put(txn, start, heir, &value);
+    } else if let Some(saved) = saved {
+        references::release_all(txn, &saved.inode, saved.holder(), now_ns).await?;
+    }
+    Ok(())
 }

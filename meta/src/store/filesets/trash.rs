@@ -2,7 +2,7 @@
 //!
 //! - `TRSH` + directory + name + NUL + inverted time + inode id -> `TrashEntry`. The last removal
 //!   of a name comes first.
-//! - `TRST` + fileset + time + the key of the entry -> nothing.
+//! - `TRST` + fileset + time + inode id + `is_last` + the key of the entry -> nothing.
 //! - `TRSI` + inode id -> `Saved`, once no session keeps the inode. It has the references of a
 //!   present record.
 //! - `TRSB` + fileset -> the sum of `TrashEntry::bytes`, little-endian.
@@ -41,6 +41,10 @@ pub struct TrashEntry {
     pub inode: InodeId,
     /// It was the last name, so this entry keeps the inode.
     pub is_last: bool,
+    /// The owners of the inode and of the directory at that time.
+    pub owners: [u32; 2],
+    /// The tree of the directory at that time.
+    pub tree: Option<InodeId>,
     /// The data that it keeps.
     pub bytes: u64,
     /// What users see.
@@ -60,7 +64,14 @@ impl TrashEntry {
             &[!time, self.inode.0],
         );
         [
-            [&key_of(BY_TIME, &[self.fileset.0, time])[..], &key].concat(),
+            [
+                &key_of(
+                    BY_TIME,
+                    &[self.fileset.0, time, self.inode.0, self.is_last.into()],
+                )[..],
+                &key,
+            ]
+            .concat(),
             key,
         ]
     }
@@ -98,16 +109,13 @@ async fn entries(
         .collect()
 }
 
-/// The last removal of a name.
-pub async fn last(
+/// Up to `limit` removals of a name, the last one first.
+pub async fn of_name(
     txn: &mut dyn Transaction,
     name: Name<'_>,
-) -> Result<Option<TrashEntry>, MetaError> {
-    Ok(
-        entries(txn, KeyRange::prefix(&name_key(NAMES, name, &[])), 1)
-            .await?
-            .pop(),
-    )
+    limit: usize,
+) -> Result<Vec<TrashEntry>, MetaError> {
+    entries(txn, KeyRange::prefix(&name_key(NAMES, name, &[])), limit).await
 }
 
 /// Up to `limit` entries of a directory whose names follow this one.
@@ -132,7 +140,7 @@ pub async fn oldest(
         ReadMode::Snapshot,
     )
     .await?;
-    let keys = items.iter().map(|(key, _)| Ok(split::<2>(key)?.1.to_vec()));
+    let keys = items.iter().map(|(key, _)| Ok(split::<4>(key)?.1.to_vec()));
     let keys = keys.collect::<Result<Vec<_>, MetaError>>()?;
     txn.prefetch(keys.clone().into()).await?;
     let mut found = Vec::new();
@@ -149,25 +157,11 @@ pub async fn of_removal(
     removed_ns: u64,
     inode: InodeId,
 ) -> Result<Option<TrashEntry>, MetaError> {
-    // More than one transaction removes.
-    let listed = first(
-        txn,
-        range_of(BY_TIME, &[fileset.0, removed_ns]),
-        1024,
-        ReadMode::Snapshot,
-    )
-    .await?;
-    for (key, _) in listed
-        .iter()
-        .filter(|(key, _)| key.ends_with(&inode.0.to_be_bytes()))
-    {
-        let entry =
-            keys::load::<TrashEntry>(txn, split::<2>(key)?.1, ReadMode::Serializable).await?;
-        if entry.as_ref().is_some_and(|it| it.is_last) {
-            return Ok(entry);
-        }
+    let range = range_of(BY_TIME, &[fileset.0, removed_ns, inode.0, true.into()]);
+    match first(txn, range, 1, ReadMode::Snapshot).await?.first() {
+        Some((key, _)) => keys::load(txn, split::<4>(key)?.1, ReadMode::Serializable).await,
+        None => Ok(None),
     }
-    Ok(None)
 }
 
 /// The data in the trash of a fileset.

@@ -6,7 +6,7 @@
 
 use std::{path::Path, time::Duration};
 
-use client::{CloneOptions, Filesets};
+use client::{CloneOptions, Filesets, TrashOptions};
 use common::shutdown::ShutdownSignal;
 use types::{
     layout::CHUNK_SIZE_MIN,
@@ -208,7 +208,14 @@ impl Snapshots {
             .sleep(PAUSES_MAX[self.client().below(2) as usize])
             .await;
         self.filesets()
-            .restore_trash(&top, Some(0), drop)
+            .restore_trash(
+                &top,
+                TrashOptions {
+                    since_ns: Some(0),
+                    with_temporary: false,
+                },
+                drop,
+            )
             .await
             .map(drop)
     }

@@ -30,7 +30,7 @@ try:
     while str(TWO.parent) in penstock("admin", "client", "list", "--cluster", f"{DATA}/cluster.toml"):
         assert time.monotonic() < end, "the session does not end"
         time.sleep(0.2)
-    os.mkdir(ONE / ".snapshots/stopped")
+    penstock("snapshot", "create", ONE, "stopped")
     taken = (ONE / ".snapshots/stopped/file").read_bytes()
 finally:
     os.kill(mount, signal.SIGCONT)

@@ -35,7 +35,7 @@ def take():
         while synced == before:
             time.sleep(0.002)
         least.append(synced)
-        os.mkdir([ONE, TWO][number % 2] / f".snapshots/{number}")
+        penstock("snapshot", "create", [ONE, TWO][number % 2], number)
 
 
 least = []

@@ -113,8 +113,8 @@ def work():
 
 def freeze():
     """Also in the middle of writes."""
-    os.mkdir(TWO / ".snapshots/short")
-    os.rmdir(TWO / ".snapshots/short")
+    penstock("snapshot", "create", TWO, "short")
+    penstock("snapshot", "remove", TWO, "short")
     stop.wait(0.1)
 
 

@@ -8,6 +8,7 @@ use super::ProvideTreeRequest;
 use crate::{
     fileset::{FilesetId, FilesetInfo, Schedule, SnapshotInfo, Trashed},
     id::InodeId,
+    inode::FileKind,
     rpc::Rpc,
 };
 
@@ -70,17 +71,25 @@ pub struct SnapshotPage {
     pub more: bool,
 }
 
-/// Compares a directory at two times.
+/// A page of a directory that lies at or below that of the request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageAt {
+    /// The names that lead to the directory. In the trash, a name that does not exist stands for
+    /// the directory that had it last.
+    pub path: Vec<Vec<u8>>,
+    /// The page begins after this name; empty for the first one.
+    pub after: Vec<u8>,
+}
+
+/// Compares directories of a fileset at two times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffRequest {
     /// The name of the first snapshot.
     pub from: Vec<u8>,
     /// That of the second one. `None` stands for the present.
     pub to: Option<Vec<u8>>,
-    /// The names that lead from the top of the fileset to the directory.
-    pub path: Vec<Vec<u8>>,
-    /// The names after this one are compared; empty for the first page.
-    pub after: Vec<u8>,
+    /// The reply has the first of these pages, at least one. A path may also lead to a file.
+    pub pages: Vec<PageAt>,
 }
 
 /// What has happened to a name.
@@ -95,36 +104,76 @@ pub enum Difference {
     Changed,
 }
 
-/// A name that differs, or a directory that has to be compared too.
+/// A name that differs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffEntry {
-    /// The name.
+    /// The name; empty for the path of the page itself.
     pub name: Vec<u8>,
-    /// `None` for a directory with the same attributes.
-    pub difference: Option<Difference>,
-    /// It is a directory in at least one of the states.
-    pub is_directory: bool,
+    /// What it is in the first state.
+    pub old: Option<FileKind>,
+    /// What it is in the second state.
+    pub new: Option<FileKind>,
+    /// Set for a file that has several names in the second state. It is equal for all of them.
+    pub links: Option<InodeId>,
+    /// The file of the first state is open for writing now.
+    pub is_written: bool,
+    /// In the second state, it is the top of a fileset or of a tree.
+    pub is_top: bool,
+}
+
+impl DiffEntry {
+    /// What has happened to the name.
+    pub fn difference(&self) -> Difference {
+        match (self.old, self.new) {
+            (None, _) => Difference::Added,
+            (_, None) => Difference::Removed,
+            _ => Difference::Changed,
+        }
+    }
 }
 
 /// See `DiffSnapshots`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffPage {
-    /// In the order of their names.
+    /// In the order of their names. A directory is an entry of its own first page.
     pub entries: Vec<DiffEntry>,
-    /// `DiffRequest::after` of the next page; `None` at the end.
+    /// The names that are a directory in at least one state, and have to be compared too.
+    pub directories: Vec<Vec<u8>>,
+    /// `PageAt::after` of the next page; `None` at the end.
     pub next: Option<Vec<u8>>,
+    /// The page is empty, because the caller may not list the directory in one of the states.
+    pub is_denied: bool,
 }
 
-/// How a directory is cloned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CloneKind {
-    /// At once. Each of its directories is filled at its first use (protocol CL2).
-    Lazy,
-    /// It gets its name when it is filled, and hard links stay together (protocol CL6).
-    Full,
-    /// Like `Full`, but it is no fileset, and a file replaces what has the name. With an empty
-    /// name, its entries replace those of the directory (protocol CL7).
-    Restore,
+/// Applies a part of the difference between two snapshots to the present (protocol HI3).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreRequest {
+    /// The name of the snapshot that must have all that is removed or replaced.
+    pub before: Vec<u8>,
+    /// The name of the snapshot that is restored.
+    pub wanted: Vec<u8>,
+    /// They are made in this order. If one is refused, none is made.
+    pub steps: Vec<RestoreStep>,
+}
+
+/// The change of one name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreStep {
+    /// The names that lead there from the top of the fileset.
+    pub path: Vec<Vec<u8>>,
+    /// What happens to it.
+    pub action: RestoreAction,
+}
+
+/// See `RestoreStep`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreAction {
+    /// Removes a file or an empty directory.
+    Remove,
+    /// Gives the name what it has in the wanted snapshot. A directory only gets its attributes.
+    Put,
+    /// Like `Put`, for a file that was restored with this path before.
+    Link(Vec<Vec<u8>>),
 }
 
 /// Makes a clone.
@@ -132,13 +181,12 @@ pub enum CloneKind {
 pub struct CloneRequest {
     /// The name of the clone.
     pub name: Vec<u8>,
-    /// The directory that is cloned, or that contains `source_name`. A directory has to be in a
-    /// snapshot, or the top of a fileset.
+    /// The regular file or the directory that is cloned. A directory has to be in a snapshot, or
+    /// the top of a fileset.
     pub source: InodeId,
-    /// The name of what is cloned; empty for the directory itself.
-    pub source_name: Vec<u8>,
-    /// How.
-    pub kind: CloneKind,
+    /// A directory gets its name when it is filled, and hard links stay together (protocol CL6).
+    /// Otherwise each directory is filled at its first use (protocol CL2).
+    pub is_full: bool,
     /// The user and the group that get all files. Only root can set them.
     pub owner: Option<(u32, u32)>,
 }
@@ -154,16 +202,6 @@ pub struct CloneProgress {
     pub is_done: bool,
 }
 
-/// Refers to a page of the trash of a directory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrashRequest {
-    /// The names that lead to the directory. Where one does not exist, the directory that had it
-    /// last is meant.
-    pub path: Vec<Vec<u8>>,
-    /// The page begins after this name; empty for the first one.
-    pub after: Vec<u8>,
-}
-
 /// A page of the trash of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashPage {
@@ -171,29 +209,54 @@ pub struct TrashPage {
     pub entries: Vec<Trashed>,
     /// The directories that still exist in it, and can have trash of their own.
     pub directories: Vec<Vec<u8>>,
-    /// `TrashRequest::after` of the next page; `None` at the end.
+    /// `PageAt::after` of the next page; `None` at the end.
     pub next: Option<Vec<u8>>,
 }
 
-/// Restores names in a directory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreTrashRequest {
-    /// The directory, which has to exist, and the page.
-    pub page: TrashRequest,
-    /// Only this name. It is an error if that fails.
-    pub name: Option<Vec<u8>>,
-    /// What was removed earlier stays in the trash. In nanoseconds since 1970.
+/// Which entries of the trash come back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashSelection {
+    /// The time of the first removal, in nanoseconds since 1970.
     pub since_ns: u64,
+    /// The user who has removed them; `None` for all.
+    pub user: Option<u32>,
+    /// Whether temporary files come back too.
+    pub with_temporary: bool,
 }
 
-/// See `RestoreTrash`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
-    /// Its entries are those that have their names again.
-    pub page: TrashPage,
-    /// The entries that stay in the trash, because their names are taken or the caller lacks a
-    /// right.
-    pub skipped: u32,
+/// What is restored in a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TrashWanted {
+    /// This name. It is an error if that fails.
+    Name(Vec<u8>),
+    /// The names of the page whose last removal is selected.
+    Selected(TrashSelection),
+}
+
+/// What a restore has done with the names in the trash.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrashRestored {
+    /// The names that are back.
+    pub restored: u64,
+    /// Those that stay because they are taken, or the caller lacks a right.
+    pub refused: u64,
+    /// Those that stay because they were removed earlier, or by another user.
+    pub unselected: u64,
+    /// Those that stay because they are temporary files.
+    pub temporary: u64,
+    /// The trash has already dropped entries that are as new as the selected ones.
+    pub may_be_incomplete: bool,
+}
+
+impl TrashRestored {
+    /// Adds the result of another part of the restore.
+    pub fn merge(&mut self, part: Self) {
+        self.restored += part.restored;
+        self.refused += part.refused;
+        self.unselected += part.unselected;
+        self.temporary += part.temporary;
+        self.may_be_incomplete |= part.may_be_incomplete;
+    }
 }
 
 /// Makes an inner tree as a clone.

@@ -168,6 +168,8 @@ pub struct UnlinkRequest {
     /// Keeps the removed file if the client has it open. `None` if the client has no file open, and
     /// expects none.
     pub hold: Option<Hold>,
+    /// See `Trashed::is_temporary`.
+    pub is_temporary: bool,
 }
 
 /// How rename treats the new name (renameat2(2)).
