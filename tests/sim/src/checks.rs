@@ -3,5 +3,6 @@
 pub(crate) mod archive;
 pub mod chain_invariants;
 pub mod linearizable;
+pub(crate) mod quotas;
 pub mod replicas_equal;
 pub(crate) mod synced_writes;

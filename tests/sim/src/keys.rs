@@ -43,7 +43,8 @@ pub(crate) fn first_list(scenario: &Scenario) -> BTreeMap<String, FirstPrincipal
         | Load::Servers
         | Load::Chains
         | Load::Snapshots
-        | Load::Coded => entries.extend((0..scenario.metadata_servers).map(|number| {
+        | Load::Coded
+        | Load::Quotas => entries.extend((0..scenario.metadata_servers).map(|number| {
             (
                 format!("meta-{number}"),
                 Role::Meta,

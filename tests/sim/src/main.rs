@@ -43,6 +43,7 @@ penstock-sim [OPTIONS]
   --chains     short runs with two metadata servers whose namespace is on the chains
   --snapshots  short runs with files, of which snapshots and clones are taken
   --coded      the same with erasure coding, and with larger files that are checked byte by byte
+  --quotas     like --snapshots, with nearly full quotas whose files are also restored
   --rebuild N  no other faults: print what it takes to rebuild one of N nodes with the code 8+3
   --scaling    no faults: print how many files 1 to 16 metadata servers create on FoundationDB
   --large N D  print what large events cost the managers of N nodes with D disks each, and 1,000 clients
@@ -106,7 +107,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             "--seeds" => &mut options.seeds,
             "--threads" => &mut options.threads,
             "--files" | "--access" | "--pauses" | "--servers" | "--chains" | "--snapshots"
-            | "--coded" => {
+            | "--coded" | "--quotas" => {
                 let mut loads = [
                     Load::Files,
                     Load::Access,
@@ -115,6 +116,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
                     Load::Chains,
                     Load::Snapshots,
                     Load::Coded,
+                    Load::Quotas,
                 ]
                 .into_iter();
                 options.load = loads

@@ -11,7 +11,7 @@ use common::{
 use discovery::RoutingCache;
 use types::{checksum::Checksum, routing::RoutingInfo};
 
-use crate::load::snapshots::Snapshots;
+use crate::{checks::quotas::Quotas, load::snapshots::Snapshots};
 use crate::{
     checks::{archive::Archive, chain_invariants, linearizable, replicas_equal},
     context::Context,
@@ -244,7 +244,8 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
         | Load::Servers
         | Load::Chains
         | Load::Snapshots
-        | Load::Coded => {
+        | Load::Coded
+        | Load::Quotas => {
             let raced = races::files(chunks.end);
             linearizable::check_files(&context.history, chunks.chain(raced))
         }
@@ -284,6 +285,7 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
         clients.push((world.context.env).spawn("sim-races", races.run()));
     }
     let archive = Archive::start(world, stop.signal()).await?;
+    clients.extend(Quotas::start(world, stop.signal()).await?);
     if world.scenario.load.has_snapshots() {
         let snapshots = Snapshots {
             context: world.context.clone(),
@@ -316,7 +318,7 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
         }
     };
     let limit = match world.scenario.load {
-        Load::Snapshots | Load::Coded => FINISH_LIMIT + NEXT_PAUSE_MAX,
+        Load::Snapshots | Load::Coded | Load::Quotas => FINISH_LIMIT + NEXT_PAUSE_MAX,
         _ => FINISH_LIMIT,
     };
     let finished = world.context.env.timeout(limit, finished).await;

@@ -30,6 +30,8 @@ pub enum Load {
     Snapshots,
     /// Like `Snapshots`, with groups on which these files and larger ones are coded all the time.
     Coded,
+    /// Like `Snapshots`, with further files in nearly full quotas, which are also restored.
+    Quotas,
 }
 
 impl Load {
@@ -38,7 +40,7 @@ impl Load {
     }
 
     pub(crate) fn has_snapshots(self) -> bool {
-        matches!(self, Self::Snapshots | Self::Coded)
+        matches!(self, Self::Snapshots | Self::Coded | Self::Quotas)
     }
 }
 
@@ -205,7 +207,7 @@ impl Scenario {
         }
         if self.load.has_snapshots() {
             // One run in twelve keeps its large cluster, in which an operator moves chains.
-            if self.load == Load::Snapshots && (self.managers == 1 || !self.has_operator()) {
+            if self.load != Load::Coded && (self.managers == 1 || !self.has_operator()) {
                 (self.operator, self.managers, self.replicas) =
                     (Operator::Absent, 1, self.replicas.min(3));
                 self.storage = self.replicas;

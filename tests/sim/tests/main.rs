@@ -124,6 +124,11 @@ fn a_sample_of_seeds_with_snapshots_breaks_no_rule() {
     sample(Load::Snapshots);
 }
 
+#[test]
+fn a_sample_of_seeds_with_quotas_breaks_no_rule() {
+    sample(Load::Quotas);
+}
+
 /// Protocol SN3. Faults make the first attempt pause the writers for so long that the next one
 /// begins after more than two minutes.
 #[test]
