@@ -83,6 +83,14 @@ groups:
         annotations:
           summary: A directory has used 90 % of its quota.
           remedy: Run `penstock status`.
+      - alert: PenstockWorkFailing
+        expr: max without (instance) (penstock_cluster_check{check="work-failing"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Background work of a metadata server fails again and again.
+          remedy: Run `penstock status`.
       - alert: PenstockFilesetFailing
         expr: max without (instance) (penstock_cluster_check{check="fileset-failing"}) > 0
         for: 15m

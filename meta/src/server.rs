@@ -489,12 +489,13 @@ fn start_reports(
         routing,
         ..
     } = links;
-    let quotas = check.quotas.clone();
+    let (quotas, namespace) = (check.quotas.clone(), check.namespace.clone());
     starting.report(
         Reports::new(node, kind, mgmtd.clone())
             .hurried_by(check.resumed.clone())
             .measuring(move |details| {
                 details.quotas = quotas.lock().for_report();
+                details.failing_work = namespace.failures.lasting(namespace.env.now());
                 measured.lock().clone()
             }),
     );

@@ -7,6 +7,7 @@ mod call;
 mod capabilities;
 mod changes;
 pub mod duty;
+mod failures;
 mod freezer;
 pub mod inode_ids;
 mod inspection;
@@ -46,6 +47,7 @@ use types::{
 
 use self::{
     call::{Attempt, keep_result},
+    failures::Failures,
     freezer::Freezer,
     inode_ids::InodeIds,
     lock_waits::LockWaits,
@@ -116,6 +118,7 @@ pub struct Namespace {
     pub snapshots: Arc<Snapshots>,
     /// The inode ids that this server hands out.
     pub ids: Arc<InodeIds>,
+    pub(crate) failures: Failures,
     pub(crate) lock_waits: LockWaits,
     pub(crate) limiters: Limiters,
     pub(crate) picker: ChainPicker,
@@ -154,6 +157,7 @@ impl Namespace {
             garbage: Notify::new(),
             snapshots: Arc::new(Snapshots::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
+            failures: Failures::default(),
             lock_waits: LockWaits::default(),
             limiters: Limiters::default(),
             picker,

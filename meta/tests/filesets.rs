@@ -201,6 +201,42 @@ async fn a_schedule_keeps_its_number_of_snapshots_and_removes_no_others() {
     assert_eq!(count().await, 4);
 }
 
+/// Checks protocol SN8, SN9.
+#[tokio::test(start_paused = true)]
+async fn a_user_neither_prevents_nor_removes_the_snapshots_of_root() {
+    let (root, top) = (lab().await, Path::new(LAB));
+    let owner = Real {
+        who: user(7),
+        ..root.clone()
+    }
+    .filesets();
+    let hourly = |hourly| FilesetChange {
+        schedule: Some(Schedule {
+            hourly,
+            ..Schedule::default()
+        }),
+        trash_seconds: None,
+    };
+    for (who, count) in [
+        (&root.filesets(), 5),
+        (&root.filesets(), 0),
+        (&owner, 1),
+        (&owner, 0),
+    ] {
+        who.set(top, hourly(count)).await.unwrap();
+        root.wait(Duration::from_secs(3600)).await;
+    }
+    let all = owner.snapshots(top).await.unwrap();
+    assert_eq!(Vec::from_iter(all.iter().map(|it| it.creator)), [0, 7]);
+    for number in 1..=1024 {
+        let taken = owner
+            .create_snapshot(top, number.to_string().as_bytes())
+            .await;
+        assert_eq!(taken.is_ok(), number < 1024);
+    }
+    root.filesets().create_snapshot(top, b"root").await.unwrap();
+}
+
 /// Checks protocol SN11.
 #[tokio::test(start_paused = true)]
 async fn a_comparison_names_what_has_changed() {

@@ -153,6 +153,8 @@ kinds! {
     DiskThreads = "disk-threads", Note;
     /// A fileset lacks a snapshot of its schedule, or files have left its trash early.
     FilesetFailing = "fileset-failing", Warning;
+    /// Background work of a metadata server, such as freeing a snapshot, has failed for a minute.
+    WorkFailing = "work-failing", Warning;
 }
 
 impl Kind {

@@ -92,6 +92,8 @@ pub struct ServerDetails {
     pub quotas: Vec<QuotaUse>,
     /// How many requests have failed with a panic since the server started.
     pub panic_count: u64,
+    /// The background work that has failed for a minute, with its reasons.
+    pub failing_work: Vec<String>,
 }
 
 /// See `ServerDetails::quotas`.

@@ -479,6 +479,10 @@ async fn finish_truncate(
 
 async fn remove_tree(namespace: &Namespace, entry: Entry) -> EntryResult {
     let done = empty_tree(namespace, entry).await;
+    let work = format!("emptying the removed directory {}", entry.inode);
+    namespace
+        .failures
+        .note(work, done.as_ref().err(), namespace.env.now());
     (entry, done.map(|()| 0))
 }
 

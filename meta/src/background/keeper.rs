@@ -149,7 +149,10 @@ impl Keeper {
 
     /// Returns why the task has failed.
     async fn run(&self, task: Task, times: Vec<u64>) -> Result<Option<String>, MetaError> {
-        let (again, failure) = match self.perform(task).await {
+        let done = self.perform(task).await;
+        let Namespace { env, failures, .. } = &*self.namespace;
+        failures.note(task.describe(), done.as_ref().err(), env.now());
+        let (again, failure) = match done {
             Ok(again) => (again, None),
             Err(error) => {
                 tracing::info!(?task, %error, "a background task has failed, will retry");

@@ -9,6 +9,7 @@ use types::{
     acl::Acls,
     dentry::Dentry,
     fileset::{BEFORE_RESTORE, Origin, SNAPSHOTS, SnapshotId, SnapshotInfo, SnapshotTop},
+    id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags},
     limit::LimitKind,
 };
@@ -21,7 +22,10 @@ use super::{
 use crate::{
     error::{MetaError, Need},
     ops::{Context, resolve},
-    rules::permission::{self, Ownership},
+    rules::{
+        permission::{self, Ownership},
+        schedule,
+    },
     store::{
         self,
         filesets::{
@@ -34,7 +38,8 @@ use crate::{
     },
 };
 
-/// The most snapshots with names of one fileset.
+/// The most snapshots with names of one fileset. Those of root count separately, so that no user
+/// can prevent them.
 pub const SNAPSHOTS_MAX: usize = 1024;
 
 /// Takes a snapshot without a name. The caller has to give it a reference, and must read again what
@@ -123,6 +128,12 @@ pub(crate) async fn create(
 ) -> Result<SnapshotInfo, MetaError> {
     resolve::check_name(name)?;
     permission::check_owner(ctx.identity(), top)?;
+    if scheduled_by.is_none() && schedule::is_reserved(name) {
+        return Err(MetaError::InvalidArgument {
+            reason: "names like `daily-2027-01-31` are reserved for schedules; choose another one",
+        });
+    }
+    let creator = scheduled_by.unwrap_or(ctx.identity().author());
     view::check_filled(top)?;
     let directory = provide_directory(txn, ctx, top).await?;
     if store::dentry::load(txn, directory.id, name, ReadMode::Serializable)
@@ -135,11 +146,14 @@ pub(crate) async fn create(
     }
     let directory = store::merge_content(txn, directory).await?;
     if directory.nlink as usize >= SNAPSHOTS_MAX + store::subdirectories::LINKS_MIN as usize {
-        return Err(MetaError::TooManySnapshots {
-            most: SNAPSHOTS_MAX,
-        });
+        let mut same = all(txn, directory.id).await?;
+        same.retain(|(_, it)| top_of(it).is_ok_and(|it| (it.creator == 0) == (creator == 0)));
+        if same.len() >= SNAPSHOTS_MAX {
+            return Err(MetaError::TooManySnapshots {
+                most: SNAPSHOTS_MAX,
+            });
+        }
     }
-    let creator = scheduled_by.unwrap_or(ctx.identity().author());
     check_space(txn, top, name, creator).await?;
     let saved = Saved::of(txn, top.clone()).await?;
     let id = take(txn, ctx, top).await?;
@@ -156,6 +170,28 @@ pub(crate) async fn create(
     }));
     let inode = naming::give_name(txn, ctx, shown, &directory, name, Naming::Create).await?;
     describe(name, &inode)
+}
+
+/// The directories in `.snapshots`, with their names. Conflicts with nothing.
+pub(crate) async fn all(
+    txn: &mut dyn Transaction,
+    directory: InodeId,
+) -> Result<Vec<(Vec<u8>, Inode)>, MetaError> {
+    let mut all = Vec::<(Vec<u8>, Inode)>::new();
+    loop {
+        let last = all.last().map_or(&[][..], |(name, _)| name);
+        let (names, more) = store::dentry::list(txn, directory, last, SNAPSHOTS_MAX).await?;
+        store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
+        for (name, dentry) in names {
+            all.push((
+                name,
+                store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?,
+            ));
+        }
+        if !more {
+            return Ok(all);
+        }
+    }
 }
 
 /// The directory `.snapshots`, which the first snapshot makes.

@@ -38,6 +38,26 @@ pub fn periods(schedule: Schedule, now_ns: u64) -> Vec<Period> {
     .collect()
 }
 
+/// Whether a schedule could need this name, because only its digits differ from such a name.
+pub fn is_reserved(name: &[u8]) -> bool {
+    let shape = |it: &u8| if it.is_ascii_digit() { b'0' } else { *it };
+    let all = periods(
+        Schedule {
+            hourly: 1,
+            daily: 1,
+            weekly: 1,
+        },
+        0,
+    );
+    all.iter().any(|it| {
+        it.name
+            .as_bytes()
+            .iter()
+            .map(shape)
+            .eq(name.iter().map(shape))
+    })
+}
+
 impl Period {
     /// The snapshot that is one too many. Age is told by the numbers, so a wrong clock cannot make
     /// a new one look old.

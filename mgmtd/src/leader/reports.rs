@@ -111,6 +111,7 @@ impl Reports {
         mut details: ServerDetails,
     ) {
         cut(&mut details.awaiting_restart, ENTRIES_MAX);
+        cut(&mut details.failing_work, ENTRIES_MAX);
         cut(
             &mut details.disks,
             if kind == NodeKind::Storage {
@@ -129,7 +130,8 @@ impl Reports {
         );
         let texts = [&mut details.name, &mut details.admin_address]
             .into_iter()
-            .chain(&mut details.awaiting_restart);
+            .chain(&mut details.awaiting_restart)
+            .chain(&mut details.failing_work);
         let paths = details
             .disks
             .iter_mut()
@@ -151,6 +153,7 @@ impl Reports {
             let details = Arc::make_mut(details);
             details.awaiting_restart.clear();
             details.quotas.clear();
+            details.failing_work.clear();
             details.panic_count = 0;
             details
                 .disks

@@ -129,6 +129,24 @@ fn a_sample_of_seeds_with_quotas_breaks_no_rule() {
     sample(Load::Quotas);
 }
 
+/// That load ignores errors, so it would also pass if all its steps failed.
+#[test]
+fn the_load_with_quotas_restores_snapshots_and_reaches_the_limits() {
+    let mut missing = vec![
+        "step 2: Ok",
+        "step 6: Ok",
+        "step 7: Ok",
+        "step 9: Ok",
+        "QuotaExceeded",
+    ];
+    let has_all = (1..100).any(|seed| {
+        let log = sim::run(seed, Load::Quotas).log;
+        missing.retain(|text| !log.iter().any(|line| line.contains(text)));
+        missing.is_empty()
+    });
+    assert!(has_all, "{missing:?}");
+}
+
 /// Protocol SN3. Faults make the first attempt pause the writers for so long that the next one
 /// begins after more than two minutes.
 #[test]

@@ -260,16 +260,24 @@ async fn keep_period(
         _ => return Ok(false),
     };
     let directory = view::snapshots_of(txn, &top, ReadMode::Serializable).await?;
-    let (mut all, mut last) = (Vec::new(), directory.as_ref().map(|it| (it.id, Vec::new())));
-    while let Some((id, name)) = last {
-        let (names, more) = store::dentry::list(txn, id, &name, snapshots::SNAPSHOTS_MAX).await?;
-        store::inode::prefetch(txn, names.iter().map(|(_, it)| it.inode)).await?;
-        last = more.then(|| (id, names.last().map_or(name, |(name, _)| name.clone())));
-        for (name, dentry) in names {
-            all.push(snapshots::describe(
-                &name,
-                &store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?,
-            )?);
+    let mut all = Vec::new();
+    if let Some(directory) = &directory {
+        for (name, mut shown) in snapshots::all(txn, directory.id).await? {
+            // The owner's schedule may have taken it before root has set its own (protocol SN9).
+            if user == 0
+                && name == period.name.as_bytes()
+                && snapshots::top_of(&shown)?.creator != 0
+            {
+                shown = store::inode::require(txn, shown.id, ReadMode::Serializable).await?;
+                shown
+                    .rare
+                    .edit()
+                    .snapshot
+                    .iter_mut()
+                    .for_each(|it| it.creator = 0);
+                store::inode::store(txn, &shown);
+            }
+            all.push(snapshots::describe(&name, &shown)?);
         }
     }
     if all.iter().all(|it| it.name != period.name.as_bytes()) {
@@ -291,6 +299,8 @@ async fn keep_period(
         ctx.has_tasks.store(true, Ordering::Relaxed);
         all.push(made);
     }
+    // This runs as root, but a schedule may remove only what its user could.
+    all.retain(|it| user == 0 || it.creator == user);
     let Some((oldest, directory)) = period.oldest_extra(&all).cloned().zip(directory) else {
         return Ok(false);
     };

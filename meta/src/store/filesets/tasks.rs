@@ -59,6 +59,24 @@ pub enum Task {
 }
 
 impl Task {
+    /// What the task does, for operators.
+    pub fn describe(self) -> String {
+        match self {
+            Self::Merge(file) => format!("merging the layers of inode {file}"),
+            Self::WatchMerge { file, .. } => format!("ending a merge of inode {file}"),
+            Self::Walk(id) => format!("adding files to fileset {id}"),
+            Self::Maintain(id) => {
+                format!("maintaining the trash and the snapshots of fileset {id}")
+            }
+            Self::Drop(id) => format!("freeing snapshot {} of fileset {}", id.number, id.fileset),
+            Self::FillClones(id, _) => format!("filling the clones of fileset {}", id.fileset),
+            Self::WatchClone(top) => format!("removing the unfinished clone {top}"),
+            Self::EmptyTrash(id) => format!("emptying the trash of the removed directory {id}"),
+            Self::Sweep(id) => format!("finding the files to convert in fileset {id}"),
+            Self::Convert(file) => format!("converting inode {file}"),
+        }
+    }
+
     fn key(self, due_ns: u64) -> Vec<u8> {
         let numbers = match self {
             Self::Merge(file) => [0, file.0, 0, 0],

@@ -32,6 +32,7 @@ impl Judge<'_> {
         self.settings();
         self.restarts();
         self.panics();
+        self.failing_work();
         self.threads();
         self.quotas();
         self.filesets();
@@ -253,6 +254,16 @@ impl Judge<'_> {
                 "report the lines with `panicked` in its log. Restart it when this says yes: penstock admin node ok-to-stop {node}"
             );
             self.add(Kind::RequestPanicked, format!("node {node}"), text, remedy);
+        }
+    }
+
+    fn failing_work(&mut self) {
+        let details = self.facts.details.iter();
+        for (node, details) in details.filter(|(_, it)| !it.failing_work.is_empty()) {
+            let work = some_of(details.failing_work.iter().cloned());
+            let text = format!("background work of node {node} has failed for a minute: {work}");
+            let remedy = "it is repeated, so remove the cause. This shows the paths of filesets: penstock fileset list";
+            self.add(Kind::WorkFailing, format!("node {node}"), text, remedy);
         }
     }
 
