@@ -229,11 +229,16 @@ impl Filesets {
     }
 }
 
+/// `PATH_MAX` of Linux.
+const PATH_BYTES_MAX: usize = 4096;
+
 /// The pages of a tree that are still to be requested. A directory comes before those in it.
 struct Pages {
     /// The length of the path of the top.
     depth: usize,
     left: VecDeque<PageAt>,
+    /// The directories that are left out, because no request could name their entries.
+    too_deep: Vec<Vec<Vec<u8>>>,
 }
 
 impl Pages {
@@ -241,16 +246,19 @@ impl Pages {
         Self {
             depth: path.len(),
             left: [first_page(path)].into(),
+            too_deep: Vec::new(),
         }
     }
 
     /// Notes the directories in a page, and the name after which the next one begins.
     fn follow(&mut self, page: PageAt, directories: &[Vec<u8>], next: Option<Vec<u8>>) {
-        self.left.extend(
-            directories
-                .iter()
-                .map(|name| first_page(with(&page.path, name))),
-        );
+        for path in directories.iter().map(|name| with(&page.path, name)) {
+            if path.iter().map(|name| name.len() + 1).sum::<usize>() < PATH_BYTES_MAX {
+                self.left.push_back(first_page(path));
+            } else {
+                self.too_deep.push(path);
+            }
+        }
         if let Some(after) = next {
             self.left.push_front(PageAt { after, ..page });
         }

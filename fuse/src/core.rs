@@ -365,7 +365,8 @@ impl Core {
         self.files.close(handle);
     }
 
-    pub(crate) fn close_dir(&self, handle: HandleId) {
+    pub(crate) fn close_dir(&self, inode: InodeId, handle: HandleId) {
+        self.temporary.released(inode, handle);
         self.cache.closed(handle);
         self.files.close_dir(handle);
     }

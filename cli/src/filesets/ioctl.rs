@@ -50,7 +50,7 @@ fn ask(path: &Path, request: &FilesetRequest, secret: u128) -> Result<Vec<u8>, S
         FilesetRequest::NAME_SOURCE => OFlags::NONBLOCK,
         _ => OFlags::DIRECTORY,
     };
-    let opened = rustix::fs::open(path, kind | OFlags::CLOEXEC, Mode::empty()).map_err(failed)?;
+    let opened = open(path, kind).map_err(failed)?;
     if u64::try_from(rustix::fs::fstatfs(&opened).map_err(failed)?.f_type) != Ok(FUSE) {
         return Err(failed(Errno::NOTTY));
     }
@@ -68,6 +68,19 @@ fn ask(path: &Path, request: &FilesetRequest, secret: u128) -> Result<Vec<u8>, S
         }
     }
     Err(failed(Errno::AGAIN))
+}
+
+/// Follows no symbolic link. The commands have resolved those that the user means, and another user
+/// could have planted one since.
+fn open(path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+    let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+    match path.parent().zip(path.file_name()) {
+        Some((parent, name)) => {
+            let parent = open(parent, OFlags::PATH | OFlags::DIRECTORY)?;
+            rustix::fs::openat(parent, name, flags, Mode::empty())
+        }
+        None => rustix::fs::open(path, flags, Mode::empty()),
+    }
 }
 
 /// Shows the mount what the kernel allows this thread.

@@ -4,7 +4,7 @@ use std::{
     ffi::OsStr,
     io::{self, Write as _},
     os::unix::ffi::OsStrExt as _,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
 use common::{env::Env, sync::Mutex, text::date};
@@ -88,7 +88,7 @@ pub(crate) async fn run(
             diff(env, &resolve(directory)?, from, to.as_deref(), format).await
         }
         SnapshotVerb::Restore { path, snapshot } => {
-            restore(env, &resolve(path)?, snapshot, *json).await
+            restore(env, &resolve_restored(path, snapshot)?, snapshot, *json).await
         }
     }
 }
@@ -212,6 +212,32 @@ async fn diff(
     Ok(printed.and(io::stdout().flush())?)
 }
 
+/// Like `resolve`, but follows no symbolic link below a directory that has the snapshot. Such a
+/// link may have replaced what is to be restored, and may lead to the files of another user.
+fn resolve_restored(path: &Path, snapshot: &OsStr) -> anyhow::Result<PathBuf> {
+    let (whole, mut found) = (std::path::absolute(path)?, PathBuf::new());
+    let has_snapshot = |top: &Path| {
+        top.join(OsStr::from_bytes(SNAPSHOTS))
+            .join(snapshot)
+            .exists()
+    };
+    let mut names = whole.components();
+    while let Some(name) = names.next() {
+        let next = found.join(name);
+        if !found.ancestors().any(has_snapshot) || name == Component::ParentDir {
+            found = resolve(&next)?;
+            continue;
+        }
+        anyhow::ensure!(
+            names.clone().next().is_none() || !next.is_symlink(),
+            "{} is a symbolic link; restore the link itself, or give the path of its target",
+            next.display()
+        );
+        found = next;
+    }
+    Ok(found)
+}
+
 async fn restore(env: &Env, path: &Path, snapshot: &OsStr, is_json: bool) -> anyhow::Result<()> {
     let (filesets, steps) = (connect(env), Mutex::new(None));
     let restoring = filesets.restore(path, snapshot.as_bytes(), |it| *steps.lock() = Some(it));
@@ -235,7 +261,7 @@ async fn restore(env: &Env, path: &Path, snapshot: &OsStr, is_json: bool) -> any
     }
     let mut refused = Vec::new();
     for (path, why) in &done.refused {
-        out::warn(&format!("{} stays as it is: {}", text(path), why.message));
+        out::warn(&format!("{} was not restored: {}", text(path), why.message));
         refused.push(with_path(json!({"reason": why.message}), path));
     }
     let line = format!(

@@ -238,7 +238,9 @@ impl Closes {
             .env()
             .now()
             .saturating_duration_since(handle.opened)
-            < SHORT_USE;
+            < SHORT_USE
+// Without the session, a restore would replace a file that is still open (protocol HI3).
+ && !handle.file.state.get(|it| it.attributes().inode.has_filesets());
         // A cache removes files that have no session.
         if is_short && file.has_unreported() && file.counted().is_none() {
             self.end_early(handle).await?;

@@ -16,6 +16,9 @@ const PAGES_MAX: usize = 64;
 /// The most requests under way.
 const REQUESTS_MAX: usize = 16;
 
+/// Why a directory was not compared.
+pub(super) const UNLISTED: &str = "you may not list it, or its path is longer than 4096 bytes";
+
 /// The names that lead from the top of a fileset to a file or directory.
 pub(super) type Names = Vec<Vec<u8>>;
 
@@ -48,14 +51,14 @@ impl Filesets {
         match self.compare(top, &start, from, to, report).await?.first() {
             None => Ok(()),
             Some(denied) => {
-                let message = format!("you may not list {}", top.join(joined(denied)).display());
+                let message = format!("{}: {UNLISTED}", top.join(joined(denied)).display());
                 Err(Status::new(StatusCode::AccessDenied, message))
             }
         }
     }
 
-    /// Calls `found` for each difference at or below `start`. Returns the directories that the
-    /// caller may not list.
+    /// Calls `found` for each difference at or below `start`. Returns the directories that were
+    /// not compared.
     pub(super) async fn compare(
         &self,
         top: &Path,
@@ -85,7 +88,7 @@ impl Filesets {
                 });
             }
             let Some((answer, asked)) = sent.next().await else {
-                return Ok(denied);
+                return Ok([denied, pages.too_deep].concat());
             };
             let mut asked = asked.into_iter();
             for (page, at) in answer?.into_iter().zip(&mut asked) {

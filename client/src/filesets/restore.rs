@@ -19,7 +19,11 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Filesets, diff::Names, first_page, fitting, joined};
+use super::{
+    Filesets,
+    diff::{Names, UNLISTED},
+    first_page, fitting, joined,
+};
 
 /// The most steps of one request.
 const STEPS_MAX: usize = 128;
@@ -34,7 +38,7 @@ pub struct SnapshotRestored {
     pub top: PathBuf,
     /// The snapshot with what was there before.
     pub before: SnapshotInfo,
-    /// The paths that were left as they are, and why.
+    /// The paths that were not restored, and why.
     pub refused: BTreeMap<PathBuf, Status>,
     /// The directories that were filesets or trees, and have come back as ordinary ones.
     pub without_settings: Vec<PathBuf>,
@@ -108,7 +112,7 @@ impl Restore<'_> {
             .compare(top, start, &before.name, Some(self.wanted), found)
             .await?
         {
-            let why = Status::new(StatusCode::AccessDenied, "you may not list it");
+            let why = Status::new(StatusCode::AccessDenied, UNLISTED);
             self.done.refused.insert(self.path(&names), why);
         }
         if changes
@@ -161,9 +165,14 @@ impl Restore<'_> {
 
     async fn apply(
         &mut self,
-        steps: Vec<RestoreStep>,
+        mut steps: Vec<RestoreStep>,
         mut progress: impl FnMut((usize, usize)) + Send,
     ) -> Result<(), Status> {
+        let mut last = None;
+        for top in steps.iter_mut().filter(|it| it.path.is_empty()) {
+            last = Some(top.clone());
+            top.action = RestoreAction::PutWritable;
+        }
         let mut refused = self.send(&steps, &mut progress).await?;
         // Later steps may have freed space. Those that were made change nothing the second time.
         if refused
@@ -178,6 +187,7 @@ impl Restore<'_> {
                 .retain(|path, it| it.code != StatusCode::QuotaExceeded && removed.contains(path));
             refused.extend(self.send(&others, &mut progress).await?);
         }
+        refused.extend(self.send(last.as_slice(), &mut drop).await?);
         self.done.refused.extend(refused);
         Ok(())
     }

@@ -1,6 +1,9 @@
 //! The trash (protocol TS3, HI2).
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use serde::Serialize;
 use types::{
@@ -17,6 +20,9 @@ use super::{Filesets, Pages, first_page, joined, with};
 
 /// A longer pause ends a run of removals.
 const PAUSE_NS: u64 = 10_000_000_000;
+/// So does a pause of this length in which a file was written. The directory was in use then, so
+/// the earlier removals were part of that work, like the cleanup after a rebase of Git.
+const WORK_PAUSE_NS: u64 = 1_000_000_000;
 
 /// Removals of one user without a long pause, such as those of one `rm -r`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -112,17 +118,12 @@ impl Filesets {
     /// # Errors
     /// As `list_trash`.
     pub async fn trash_runs(&self, path: &Path) -> Result<Vec<TrashRun>, Status> {
-        self.removals(path).await.map(runs_of)
+        self.removals(path).await.map(Removals::into_runs)
     }
 
-    /// The users and times of the removals below a directory. Temporary files are left out, because
-    /// a busy database would join all runs.
-    async fn removals(&self, path: &Path) -> Result<Vec<(u32, u64)>, Status> {
-        let mut all = Vec::new();
-        let found = |_, it: Trashed| {
-            all.extend((!it.is_temporary).then_some((it.removed_by, it.removed_ns)))
-        };
-        self.walk_trash::<ListTrash>(path, Depth::All, found)
+    async fn removals(&self, path: &Path) -> Result<Removals, Status> {
+        let mut all = Removals::default();
+        self.walk_trash::<ListTrash>(path, Depth::All, |_, it| all.add(&it))
             .await?;
         Ok(all)
     }
@@ -155,7 +156,7 @@ impl Filesets {
             (Some(own), _) if own.kind != FileKind::Directory => return Ok(done),
             (_, Some(since_ns)) => (since_ns, None),
             (Some(own), None) => (
-                start_of_run(&own, self.removals(path).await?),
+                self.removals(path).await?.start_of_run(&own),
                 Some(own.removed_by),
             ),
             (None, None) => {
@@ -185,6 +186,7 @@ impl Filesets {
             progress(done);
             pages.follow(at, &page.directories, page.next);
         }
+        done.refused += pages.too_deep.len() as u64;
         Ok(done)
     }
 }
@@ -196,27 +198,55 @@ fn is_skipped(status: &Status, pages: &Pages, at: &PageAt) -> bool {
         && matches!(status.code, StatusCode::AccessDenied | StatusCode::NotFound)
 }
 
-fn runs_of(mut removals: Vec<(u32, u64)>) -> Vec<TrashRun> {
-    removals.sort_unstable();
-    let runs = removals
-        .chunk_by(|(user, time), (next_user, next)| user == next_user && next - time <= PAUSE_NS);
-    let mut runs = Vec::from_iter(runs.map(|run| TrashRun {
-        user: run[0].0,
-        first_ns: run[0].1,
-        last_ns: run[run.len() - 1].1,
-        names: run.len() as u64,
-    }));
-    runs.sort_by_key(|run| run.first_ns);
-    runs
+/// What runs are found from.
+#[derive(Default)]
+struct Removals {
+    /// Their users and times.
+    all: Vec<(u32, u64)>,
+    /// When their files were last written.
+    writes: BTreeSet<u64>,
 }
 
-/// When the run began that has removed a directory. This includes the pause before it, because the
-/// trash may have dropped the first entries of the run.
-fn start_of_run(own: &Trashed, mut removals: Vec<(u32, u64)>) -> u64 {
-    removals.push((own.removed_by, own.removed_ns));
-    let run = runs_of(removals)
-        .into_iter()
-        .rfind(|it| it.user == own.removed_by && it.first_ns <= own.removed_ns);
-    run.map_or(own.removed_ns, |it| it.first_ns)
-        .saturating_sub(PAUSE_NS)
+impl Removals {
+    /// Temporary files are left out, because a busy database would join all runs.
+    fn add(&mut self, entry: &Trashed) {
+        if !entry.is_temporary {
+            self.all.push((entry.removed_by, entry.removed_ns));
+            self.writes
+                .extend((entry.kind == FileKind::File).then_some(entry.modified_ns));
+        }
+    }
+
+    fn into_runs(mut self) -> Vec<TrashRun> {
+        self.all.sort_unstable();
+        let longest_pause = |times| {
+            self.writes
+                .range::<u64, _>(times)
+                .next()
+                .map_or(PAUSE_NS, |_| WORK_PAUSE_NS)
+        };
+        let runs = self.all.chunk_by(|(user, time), (next_user, next)| {
+            user == next_user && next - time <= longest_pause(*time..*next)
+        });
+        let mut runs = Vec::from_iter(runs.map(|run| TrashRun {
+            user: run[0].0,
+            first_ns: run[0].1,
+            last_ns: run[run.len() - 1].1,
+            names: run.len() as u64,
+        }));
+        runs.sort_by_key(|run| run.first_ns);
+        runs
+    }
+
+    /// When the run began that has removed a directory. This includes the pause before it, because
+    /// the trash may have dropped the first entries of the run.
+    fn start_of_run(mut self, own: &Trashed) -> u64 {
+        self.all.push((own.removed_by, own.removed_ns));
+        let mut runs = self.into_runs();
+        runs.retain(|it| it.user == own.removed_by && it.first_ns <= own.removed_ns);
+        let first_ns = runs.pop().map_or(own.removed_ns, |it| it.first_ns);
+        first_ns
+            .saturating_sub(PAUSE_NS)
+            .max(runs.pop().map_or(0, |it| it.last_ns + 1))
+    }
 }

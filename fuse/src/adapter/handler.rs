@@ -135,7 +135,7 @@ impl Adapter {
             Operation::OpenDir => self.opendir(header, reply),
             Operation::ReadDir(read) => self.readdir(header, &read, reply),
             Operation::ReadDirPlus(read) => self.readdirplus(header, &read, reply),
-            Operation::ReleaseDir { handle } => self.releasedir(HandleId(handle), reply),
+            Operation::ReleaseDir { handle } => self.releasedir(header, HandleId(handle), reply),
             Operation::FSyncDir => self.fsyncdir(header, reply),
             Operation::SyncFs => self.syncfs(header, reply),
             Operation::GetLk(lock) => self.getlk(header, &lock, reply),

@@ -257,11 +257,11 @@ impl Adapter {
 
     pub(super) fn opendir(&self, header: Header, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
-        self.core.temporary.listed(header.thread, inode);
         let open = move |core: &Core, identity: &Identity, reply: Reply| {
             let handle = core.open_dir(identity, inode);
+            core.temporary.listed(header.thread, inode, handle);
             if !reply.opened(handle.0, 0) {
-                core.close_dir(handle);
+                core.close_dir(inode, handle);
             }
         };
         if self.core.checker == Checker::Kernel {
@@ -303,8 +303,8 @@ impl Adapter {
         self.run(header, Needs::Metadata, "readdirplus", work);
     }
 
-    pub(super) fn releasedir(&self, handle: HandleId, reply: Reply) {
-        self.core.close_dir(handle);
+    pub(super) fn releasedir(&self, header: Header, handle: HandleId, reply: Reply) {
+        self.core.close_dir(self.inode(header.inode), handle);
         reply.ok();
     }
 

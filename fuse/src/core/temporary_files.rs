@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use common::{env::Instant, sync::Mutex};
+use files::HandleId;
 use types::{dentry::Name, id::InodeId};
 
 /// For how long after its close any thread can remove a file as a temporary one.
@@ -28,6 +29,9 @@ struct Closed {
     /// The last one of each thread that has opened no directory since. So a listing by another
     /// program does not turn a journal into an ordinary file.
     by_thread: BTreeMap<u32, (Location, Instant)>,
+    /// The thread of each open directory. `rm -r` keeps it open, and must not count as the owner of
+    /// a file that a job has closed after the listing.
+    listers: BTreeMap<(InodeId, u64), u32>,
     pruned: Option<Instant>,
 }
 
@@ -56,10 +60,18 @@ impl TemporaryFiles {
     }
 
     /// Notes that a directory was opened.
-    pub(crate) fn listed(&self, thread: u32, directory: InodeId) {
+    pub(crate) fn listed(&self, thread: u32, directory: InodeId, handle: HandleId) {
         let mut closed = self.0.lock();
         closed.by_directory.remove(&directory);
         closed.by_thread.remove(&thread);
+        if thread != 0 {
+            closed.listers.insert((directory, handle.0), thread);
+        }
+    }
+
+    /// Notes that a directory was closed.
+    pub(crate) fn released(&self, directory: InodeId, handle: HandleId) {
+        self.0.lock().listers.remove(&(directory, handle.0));
     }
 
     /// Whether a name that this thread removes now is that of a temporary file.
@@ -73,7 +85,10 @@ impl TemporaryFiles {
             .by_thread
             .get(&thread)
             .filter(|(it, _)| Name::new(it.0, &it.1) == name);
-        by_any.is_some_and(|at| now < *at + ANY_THREAD)
+        let mut listers = closed
+            .listers
+            .range((name.directory, 0)..=(name.directory, u64::MAX));
+        by_any.is_some_and(|at| now < *at + ANY_THREAD) && listers.all(|(_, it)| *it != thread)
             || own.is_some_and(|(_, at)| now < *at + SAME_THREAD)
     }
 }
@@ -92,9 +107,11 @@ mod tests {
             [Duration::ZERO, ANY_THREAD, SAME_THREAD].map(marks),
             [[true, true], [true, false], [false, false]]
         );
-        files.listed(8, name.directory);
+        files.listed(8, name.directory, HandleId(1));
         assert_eq!(marks(Duration::ZERO), [true, false]);
-        files.listed(7, name.directory);
+        files.closed(7, (name.directory, name.name.into()), now);
+        assert_eq!(marks(Duration::ZERO), [true, false]);
+        files.listed(7, name.directory, HandleId(2));
         assert_eq!(marks(Duration::ZERO), [false, false]);
     }
 }

@@ -246,6 +246,8 @@ pub struct Trashed {
     pub kind: FileKind,
     /// Its length at that time.
     pub length: u64,
+    /// Its mtime then, in nanoseconds since 1970.
+    pub modified_ns: u64,
     /// A program has replaced the file, or has removed it just after writing it, as databases do
     /// with their journals (protocol HI2).
     pub is_temporary: bool,

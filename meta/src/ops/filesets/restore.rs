@@ -144,6 +144,9 @@ impl Trees {
         let location = self.wanted.below(txn, who, path).await?;
         let wanted = match action {
             RestoreAction::Remove => None,
+            RestoreAction::PutWritable => {
+                Some(with_write(&location.whole(txn).await?.ok_or(NOT_SAVED)?))
+            }
             _ => Some(location.whole(txn).await?.ok_or(NOT_SAVED)?),
         };
         let (directory, present) = self.present(txn, who, path).await?;
@@ -305,6 +308,13 @@ fn writable(directory: &Inode) -> Inode {
     }
 }
 
+fn with_write(it: &Saved) -> Saved {
+    Saved {
+        inode: writable(&it.inode),
+        ..it.clone()
+    }
+}
+
 fn amount(inode: &Inode) -> Amount {
     Amount {
         bytes: store::limit::data_of(inode),
@@ -376,6 +386,9 @@ async fn copy(
         },
         &mut saved,
     );
+    if creator != 0 && !ctx.identity().is_member(saved.inode.gid) {
+        saved.inode.mode = permission::without_set_id(&saved.inode);
+    }
     saved.xattrs.retain(|(name, _)| name != TREE_NOTE);
     Ok(copies::make(txn, saved, fresh, directory, None))
 }
@@ -395,7 +408,9 @@ fn set_attributes(
         if allowed.is_err() || old.times.mtime_ns == new.times.mtime_ns {
             return Ok(());
         }
-    } else if !saved.is_some_and(|saved| is_same(present, saved)) {
+    } else if !saved.is_some_and(|saved| is_same(present, saved))
+        && !is_same(present, &with_write(wanted))
+    {
         return Err(CHANGED);
     }
     allowed?;

@@ -88,7 +88,8 @@ pub(crate) fn make(
 
 /// Applies `adapt` to an inode that is about to be copied.
 pub(crate) fn adapt_saved(origin: &Origin, saved: &mut Saved) {
-    if adapt(origin, &mut saved.inode) {
+    // Only root can give capabilities to a file.
+    if adapt(origin, &mut saved.inode) || origin.creator != 0 {
         saved
             .xattrs
             .retain(|(name, _)| name != store::xattr::CAPABILITY);

@@ -84,6 +84,7 @@ pub(crate) async fn keep_name(
             removed_by,
             kind: inode.kind(),
             length: inode.length(),
+            modified_ns: inode.times.mtime_ns.try_into().unwrap_or(0),
             is_temporary: how == Removed::Temporary,
         },
     };

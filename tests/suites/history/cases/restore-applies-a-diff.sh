@@ -39,6 +39,6 @@ same "$T/good" .
 as 1000 'penstock clone src try'
 mkdir -m 700 private
 touch private/file
-fails_with 'private stays' as 1000 'penstock snapshot restore . good'
+fails_with 'private was not restored' as 1000 'penstock snapshot restore . good'
 [ -e private/file ] && [ ! -e try ] || wrong "$(ls)"
 penstock admin check

@@ -172,6 +172,9 @@ pub enum RestoreAction {
     Remove,
     /// Gives the name what it has in the wanted snapshot. A directory only gets its attributes.
     Put,
+    /// Like `Put`, but the owner may still write to the directory. Further requests need that at
+    /// the top (protocol HI4).
+    PutWritable,
     /// Like `Put`, for a file that was restored with this path before.
     Link(Vec<Vec<u8>>),
 }
