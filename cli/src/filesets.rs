@@ -8,7 +8,7 @@ mod trash;
 
 use std::{
     io,
-    os::unix::ffi::OsStrExt as _,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Component, Path, PathBuf},
     time::Duration,
 };
@@ -34,26 +34,46 @@ pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};
 
 /// The time between two lines about the progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(3);
+/// Linux follows so many symbolic links in one path (path_resolution(7)).
+const LINKS_MAX: usize = 40;
 
 fn connect(env: &Env) -> Filesets {
     Filesets::new(env, ioctl::Mounts(env.clone()))
 }
 
-/// Makes a path absolute, without symbolic links and `..`. Its last names need not exist.
+/// Makes a path absolute, without symbolic links and `..`. Its last names need not exist. Only the
+/// links of root and of the caller are followed, because another user could lead the command
+/// anywhere.
 fn resolve(path: &Path) -> anyhow::Result<PathBuf> {
-    let whole = std::path::absolute(path).context("find the current directory")?;
-    for existing in whole.ancestors() {
-        let rest = whole.strip_prefix(existing)?;
-        match existing.canonicalize() {
-            Ok(found) if rest.components().all(|it| it != Component::ParentDir) => {
-                return Ok(found.components().chain(rest.components()).collect());
+    let mut left = std::path::absolute(path).context("find the current directory")?;
+    let trusted = [0, rustix::process::geteuid().as_raw()];
+    'links: for _ in 0..LINKS_MAX {
+        let (mut found, mut names) = (PathBuf::new(), left.components());
+        while let Some(name) = names.next() {
+            let next = found.join(name);
+            match next.symlink_metadata() {
+                Ok(_) if name == Component::ParentDir => _ = found.pop(),
+                Ok(link) if link.is_symlink() => {
+                    anyhow::ensure!(
+                        trusted.contains(&link.uid()),
+                        "{} is a symbolic link of user {}; if you mean its target, give that path",
+                        next.display(),
+                        link.uid()
+                    );
+                    left = found.join(next.read_link()?).join(names);
+                    continue 'links;
+                }
+                Err(error)
+                    if error.kind() != io::ErrorKind::NotFound || name == Component::ParentDir =>
+                {
+                    return Err(error).with_context(|| path.display().to_string());
+                }
+                _ => found = next,
             }
-            Ok(_) => break,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| path.display().to_string()),
         }
+        return Ok(found);
     }
-    anyhow::bail!("{} does not exist", path.display())
+    anyhow::bail!("{} has too many symbolic links", path.display())
 }
 
 /// Waits for work that can take long, and says now and then how far it is.

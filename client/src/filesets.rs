@@ -106,6 +106,9 @@ impl KernelChecks {
 
 /// How requests get to a client of the cluster.
 pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
+    /// The user for whom the requests are sent.
+    fn user(&self) -> u32;
+
     /// Returns the encoded response. Fails with `NotFound` or `NotDirectory` if the path leads to
     /// no directory. For `NAME_SOURCE`, it can also lead to a file.
     fn send<'a>(

@@ -98,6 +98,20 @@ async fn nothing_in_a_snapshot_can_be_changed() {
     assert_eq!(world.names(lab).await, ["file"]);
 }
 
+/// Checks protocol SN8.
+#[tokio::test(start_paused = true)]
+async fn a_removed_snapshot_is_stale_before_the_collector_has_emptied_it() {
+    let (real, top) = (lab().await, Path::new(LAB));
+    real.filesets().create_snapshot(top, b"one").await.unwrap();
+    let shown = real.find("/lab/.snapshots/one").await.unwrap().id;
+    real.filesets().remove_snapshot(top, b"one").await.unwrap();
+    assert_eq!(real.world.list(shown).await, Err(StatusCode::Stale));
+    assert_eq!(
+        real.world.lookup(shown, "file").await,
+        Err(StatusCode::Stale)
+    );
+}
+
 /// Checks protocol SN8, CL5, TS1.
 #[tokio::test(start_paused = true)]
 async fn owners_take_snapshots_and_cannot_remove_those_of_root() {

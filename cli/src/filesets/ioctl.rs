@@ -29,6 +29,10 @@ const ATTEMPTS: usize = 5;
 pub(super) struct Mounts(pub(super) Env);
 
 impl FilesetTransport for Mounts {
+    fn user(&self) -> u32 {
+        rustix::process::geteuid().as_raw()
+    }
+
     fn send<'a>(
         &'a self,
         directory: &'a Path,

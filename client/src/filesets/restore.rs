@@ -29,6 +29,9 @@ use super::{
 const STEPS_MAX: usize = 128;
 /// A mount ends the session of a file a moment after the program has closed it.
 const CLOSE_PAUSES_MS: [u64; 4] = [10, 100, 500, 2000];
+/// An open file that has just moved into the fileset gets its session within this time
+/// (protocol L1).
+const REOPEN_PAUSE: Duration = Duration::from_millis(150);
 const DIRECTORY: Option<FileKind> = Some(FileKind::Directory);
 
 /// What the restore of a snapshot has done.
@@ -80,6 +83,7 @@ impl Filesets {
                 without_settings: Vec::new(),
             },
         };
+        self.env.sleep(REOPEN_PAUSE).await;
         let steps = match restore.plan(&start, missing).await {
             Ok(steps) => steps,
             Err(status) => {

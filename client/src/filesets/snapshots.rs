@@ -72,7 +72,8 @@ impl Filesets {
     }
 
     /// The nearest directory at or above a path that has a snapshot with this name, and the names
-    /// that lead from there to the path.
+    /// that lead from there to the path. Snapshots of root and of the caller take precedence,
+    /// because a job could otherwise hide them with one of its own.
     pub(super) async fn find_snapshot<'a>(
         &self,
         path: &'a Path,
@@ -87,18 +88,34 @@ impl Filesets {
             );
             Status::new(StatusCode::NotFound, message)
         };
-        while !self
-            .snapshots(top)
-            .await
-            .map_err(|_| missing())?
-            .iter()
-            .any(|it| it.name == name)
-        {
-            let (parent, last) = split(top).map_err(|_| missing())?;
+        let mut nearest = None;
+        loop {
+            let all = match self.snapshots(top).await {
+                // Above the mount, or closed to the caller.
+                Err(status)
+                    if matches!(
+                        status.code,
+                        StatusCode::Unsupported | StatusCode::AccessDenied
+                    ) =>
+                {
+                    break;
+                }
+                all => all?,
+            };
+            match all.iter().find(|it| it.name == name) {
+                Some(it) if [0, self.transport.user()].contains(&it.creator) => {
+                    return Ok((top, names));
+                }
+                Some(_) => _ = nearest.get_or_insert((top, names.clone())),
+                None => {}
+            }
+            let Ok((parent, last)) = split(top) else {
+                break;
+            };
             names.insert(0, last);
             top = parent;
         }
-        Ok((top, names))
+        nearest.ok_or_else(missing)
     }
 
     /// Makes `destination` a clone of a file or a directory, which can be in a snapshot. A

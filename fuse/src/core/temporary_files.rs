@@ -18,6 +18,9 @@ const SAME_THREAD: Duration = Duration::from_secs(60);
 /// A directory and a name in it.
 type Location = (InodeId, Box<[u8]>);
 
+/// The thread that has closed each file of a directory, and when.
+type ByName = BTreeMap<Box<[u8]>, (u32, Instant)>;
+
 /// The files in filesets that were lately written and closed.
 #[derive(Debug, Default)]
 pub(crate) struct TemporaryFiles(Mutex<Closed>);
@@ -25,7 +28,7 @@ pub(crate) struct TemporaryFiles(Mutex<Closed>);
 #[derive(Debug, Default)]
 struct Closed {
     /// Those whose directory was not opened since.
-    by_directory: BTreeMap<InodeId, BTreeMap<Box<[u8]>, Instant>>,
+    by_directory: BTreeMap<InodeId, ByName>,
     /// The last one of each thread that has opened no directory since. So a listing by another
     /// program does not turn a journal into an ordinary file.
     by_thread: BTreeMap<u32, (Location, Instant)>,
@@ -45,7 +48,7 @@ impl TemporaryFiles {
                 .by_thread
                 .retain(|_, (_, at)| now < *at + SAME_THREAD);
             closed.by_directory.retain(|_, names| {
-                names.retain(|_, at| now < *at + ANY_THREAD);
+                names.retain(|_, (_, at)| now < *at + ANY_THREAD);
                 !names.is_empty()
             });
         }
@@ -56,7 +59,7 @@ impl TemporaryFiles {
             .by_directory
             .entry(location.0)
             .or_default()
-            .insert(location.1, now);
+            .insert(location.1, (thread, now));
     }
 
     /// Notes that a directory was opened.
@@ -88,8 +91,10 @@ impl TemporaryFiles {
         let mut listers = closed
             .listers
             .range((name.directory, 0)..=(name.directory, u64::MAX));
-        by_any.is_some_and(|at| now < *at + ANY_THREAD) && listers.all(|(_, it)| *it != thread)
-            || own.is_some_and(|(_, at)| now < *at + SAME_THREAD)
+        let is_listing = listers.any(|(_, it)| *it == thread);
+        by_any.is_some_and(|(closer, at)| {
+            now < *at + ANY_THREAD && (*closer == thread || !is_listing)
+        }) || own.is_some_and(|(_, at)| now < *at + SAME_THREAD)
     }
 }
 

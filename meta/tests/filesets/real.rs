@@ -42,6 +42,10 @@ pub(super) struct Real {
 }
 
 impl FilesetTransport for Real {
+    fn user(&self) -> u32 {
+        self.who.uid
+    }
+
     fn send<'a>(
         &'a self,
         path: &'a Path,

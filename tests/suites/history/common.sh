@@ -1,6 +1,6 @@
 # What all cases share. $T is an empty directory, and $M the mount point. Each command that fails ends the case.
 set -E
-trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2; exit 2' ERR
+trap 'echo "failed in line $LINENO: ${BASH_COMMAND:0:80}" >&2; exit 2' ERR
 
 wrong() {
   echo "wrong: $*" >&2

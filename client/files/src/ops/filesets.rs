@@ -119,6 +119,10 @@ struct Direct {
 }
 
 impl FilesetTransport for Direct {
+    fn user(&self) -> u32 {
+        self.identity.uid
+    }
+
     fn send<'a>(
         &'a self,
         directory: &'a Path,

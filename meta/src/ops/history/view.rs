@@ -179,6 +179,12 @@ pub async fn listing(
     limit: usize,
 ) -> Result<(Vec<Named>, bool), MetaError> {
     check_filled(directory)?;
+    if directory.is_in_snapshot() && directory.nlink == 0 {
+        // The collector is emptying it, and a program would take the rest for all (protocol SN8).
+        return Err(MetaError::Stale {
+            inode: directory.id,
+        });
+    }
     let Some(origin) = directory.origin().filter(|_| directory.nlink > 0) else {
         let hides = directory.rare.top_of.is_some();
         let (mut named, more) =

@@ -19,6 +19,12 @@ fails_with 'symbolic link' penstock snapshot restore ann/thesis/file old
 penstock snapshot restore ann/thesis/ old
 [ ! -L ann/thesis ] && grep new bob/file || wrong "the restore has followed a link"
 
+ln -s bob planted
+chown -h 1000 planted bob
+fails_with 'link of user 1000' penstock trash empty planted
+as 1000 'penstock trash list planted/../planted && penstock snapshot create bob old'
+penstock snapshot diff bob old | grep file || wrong "a user has hidden the snapshot of root"
+
 python3 -c 'import os
 for _ in range(70): os.mkdir("x" * 250), os.chdir("x" * 250)'
 fails_with 'longer than' penstock snapshot restore . old

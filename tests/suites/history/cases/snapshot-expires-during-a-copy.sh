@@ -18,7 +18,7 @@ subprocess.run(["penstock", "snapshot", "remove", os.environ["M"] + "/lab", "hou
 
 def right_or_stale(look, right):
     try:
-        assert look() == right
+        assert (seen := look()) == right, seen
     except OSError as error:
         assert error.errno == errno.ESTALE, error
 
