@@ -66,7 +66,7 @@ def change(file):
 def keep(top, number):
     name = dice.choice([f".snapshots/{number}", f"clone-{number}", f"copy-{number}"])
     if name.startswith("."):
-        os.mkdir(top / name)
+        penstock("snapshot", "create", top, number)
         name += "/file"
     elif name.startswith("clone"):
         penstock("clone", top / "file", top / name)
@@ -77,7 +77,7 @@ def keep(top, number):
 
 def drop(top, name):
     assert (top / name).read_bytes() == copies.pop(name), name
-    (top / name).parent.rmdir() if name.startswith(".") else (top / name).unlink()
+    penstock("snapshot", "remove", top, (top / name).parent.name) if name.startswith(".") else (top / name).unlink()
 
 
 def has_shards(name):
