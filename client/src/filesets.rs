@@ -106,7 +106,7 @@ impl KernelChecks {
 
 /// How requests get to a client of the cluster.
 pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
-    /// The user for whom the requests are sent.
+    /// The id of the user whose rights the requests have.
     fn user(&self) -> u32;
 
     /// Returns the encoded response. Fails with `NotFound` or `NotDirectory` if the path leads to
