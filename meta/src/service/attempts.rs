@@ -63,8 +63,10 @@ impl Namespace {
         recorded_as: Option<u16>,
         error: MetaError,
     ) -> MetaError {
+        // A quota decides outside of the transaction. A copy of this request may have filled it.
+        let may_have_run = caller.fields.is_repeated || error.code() == StatusCode::QuotaExceeded;
         match recorded_as {
-            Some(method) if caller.fields.is_repeated => {
+            Some(method) if may_have_run => {
                 self.record_failure(caller, deadline, method, error.into())
                     .await
             }

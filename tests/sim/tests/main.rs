@@ -129,6 +129,15 @@ fn a_sample_of_seeds_with_quotas_breaks_no_rule() {
     sample(Load::Quotas);
 }
 
+/// A create arrived twice. One copy made the last file that its quota allowed, the client got the
+/// refusal of the other one, and the session stayed.
+#[test]
+fn seeds_73_and_728_refuse_no_create_that_has_succeeded() {
+    for seed in [73, 728] {
+        assert_eq!(sim::run(seed, Load::Quotas).violations, [""; 0]);
+    }
+}
+
 /// That load ignores errors, so it would also pass if all its steps failed.
 #[test]
 fn the_load_with_quotas_restores_snapshots_and_reaches_the_limits() {
