@@ -10,7 +10,7 @@ mod check;
 mod config;
 pub(crate) mod dataset;
 mod disk;
-mod file;
+pub(crate) mod file;
 mod grant;
 mod job;
 mod manager;
@@ -24,7 +24,6 @@ mod tree;
 mod upgrade;
 
 use clap::{Args as ClapArgs, Subcommand};
-use client::Client;
 use common::env::Env;
 
 use crate::{
@@ -37,7 +36,7 @@ use crate::{
         config::ConfigVerb,
         dataset::args::DatasetVerb,
         disk::DiskVerb,
-        file::{FileVerb, limits::QuotaVerb},
+        file::FileVerb,
         job::{JobVerb, RebalanceArgs},
         manager::ManagerVerb,
         net::NetVerb,
@@ -117,9 +116,7 @@ pub(crate) enum Noun {
     /// Directories for teams, to which keys can be limited.
     #[command(subcommand)]
     Tree(TreeVerb),
-    /// Limits for the bytes and files of directories.
-    #[command(subcommand)]
-    Quota(QuotaVerb),
+
     /// The disks of storage nodes: list, drain, prepare a new disk, check and repair a disk.
     #[command(subcommand)]
     Disk(DiskVerb),
@@ -160,10 +157,7 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
         Noun::Upgrade(verb) => upgrade::run(&cluster()?, *verb, json).await,
         Noun::Access(verb) => access::run(env, cluster, verb, json).await,
         Noun::Tree(verb) => tree::run(&cluster()?, verb, json).await,
-        Noun::Quota(verb) => {
-            let run = async |client: &Client| file::limits::quota(client, verb, json).await;
-            cluster()?.with_client(run).await
-        }
+
         Noun::Disk(verb) => disk::run(env, cluster, verb, json).await,
         Noun::File(FileVerb::Orphans {
             remove: true,

@@ -3,6 +3,8 @@
 
 pub(crate) mod args;
 mod ioctl;
+mod limits;
+mod send;
 mod snapshots;
 mod trash;
 
@@ -14,20 +16,22 @@ use std::{
 };
 
 use anyhow::Context as _;
-use client::{CloneOptions, Filesets};
+use client::{Client, CloneOptions, Filesets};
 use common::env::Env;
 use serde_json::json;
 use types::{
-    fileset::{Conversion, Destination, FilesetInfo},
+    fileset::{Conversion, Destination, FilesetInfo, Policy, Schedule},
     id::ChainTableId,
+    limit::{LimitId, LimitKind, LimitedDirectory},
     rpc::meta::{FilesetChange, FilesetsRequest, ListFilesets},
     status::Status,
 };
 
-use self::args::{CloneArgs, FilesetArgs, FilesetVerb};
+use self::args::{CloneArgs, FilesetArgs, FilesetVerb, SetArgs};
 use crate::{
+    admin,
     cluster::{self, ANSWER_LIMIT, Cluster},
-    out,
+    mount_table, out,
 };
 
 pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};
@@ -146,102 +150,212 @@ pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
         is_full: args.full,
         owner: args.owner,
     };
-    let (filesets, names) = (connect(env), common::sync::Mutex::new(0));
-    let cloning = filesets.clone(&source, &destination, options, |done| *names.lock() = done);
+    let (filesets, names) = (connect(env), common::sync::Mutex::new(None));
+    let cloning = filesets.clone(&source, &destination, options, |done| {
+        *names.lock() = Some(done)
+    });
     let line = || match *names.lock() {
-        0 => snapshots::WAITING.to_owned(),
-        names => format!("{names} names cloned"),
+        None => waiting(&filesets),
+        Some(names) => format!("{names} names cloned"),
     };
     let action = format!("clone {} as", source.display());
     with_progress(env, cloning, line)
         .await
         .map_err(failed(&action, &destination))?;
+    let mut note = "";
+    if source.is_dir() {
+        // The clone exists, so a failure to inspect its source is no reason to fail.
+        let (left_out, lost) = (
+            warn_of_left_out(&filesets, &source),
+            filesets.policies(&source, &[Policy::Tree, Policy::Quota, Policy::Upload]),
+        );
+        for (path, policy) in tokio::join!(left_out, lost).1.unwrap_or_default() {
+            out::warn(&format!(
+                "{} has {policy}, which the clone does not get",
+                shown(path.as_os_str().as_bytes())
+            ));
+        }
+        if names.lock().is_none() {
+            note = "; hard links become separate files in it, unless you use --full";
+        }
+    }
     let (source, destination) = (source.to_string_lossy(), destination.to_string_lossy());
     report(
         args.json,
         &json!({"source": source, "clone": destination}),
-        &format!("{destination} is a clone of {source}"),
+        &format!("{destination} is a clone of {source}{note}"),
     )
 }
 
 /// Runs `penstock fileset`.
 pub(crate) async fn fileset(env: &Env, args: &FilesetArgs) -> anyhow::Result<()> {
-    match &args.verb {
-        FilesetVerb::Set {
-            directory,
-            trash,
-            table,
-            after,
-        } => {
-            let change = FilesetChange {
-                trash_seconds: *trash,
-                ..FilesetChange::default()
+    let cluster = || Cluster::open(env, &cluster::file(&args.cluster)?);
+    let directory = match &args.verb {
+        FilesetVerb::Set(SetArgs { directory, .. })
+        | FilesetVerb::Show { directory }
+        | FilesetVerb::Remove { directory } => directory,
+        FilesetVerb::List {
+            warnings,
+            quotas: false,
+            caches: false,
+        } => return list(&cluster()?, *warnings, args.json).await,
+        FilesetVerb::List { quotas, .. } => {
+            let kind = if *quotas {
+                LimitKind::Quota
+            } else {
+                LimitKind::Cache
             };
-            let after_seconds = after.unwrap_or(Destination::AFTER_SECONDS);
-            let destination = |id| Destination {
-                table: ChainTableId(id),
-                after_seconds,
-            };
-            let conversion = table.map(|table| table.0.map(destination));
-            change_settings(env, directory, change, conversion, args.json).await
+            return cluster()?
+                .with_client(async |client| limits::list(client, kind, args.json).await)
+                .await;
         }
-        FilesetVerb::Show { directory } => {
-            let top = resolve(directory)?;
-            let found = connect(env)
-                .get(&top)
-                .await
-                .map_err(failed("inspect", &top))?;
-            let missing = || {
-                format!(
-                    "{} is no fileset; `penstock fileset set` makes it one",
-                    top.display()
-                )
-            };
-            print(env, &top, &found.with_context(missing)?, args.json).await
-        }
-        FilesetVerb::Remove { directory } => {
-            let top = resolve(directory)?;
-            connect(env)
-                .remove(&top)
-                .await
-                .map_err(failed("remove the fileset", &top))?;
-            report(
-                args.json,
-                &json!({}),
-                &format!("{} is an ordinary directory again", top.display()),
-            )
-        }
-        FilesetVerb::List { cluster, warnings } => {
-            list(
-                &Cluster::open(env, &cluster::file(cluster)?)?,
-                *warnings,
-                args.json,
-            )
-            .await
-        }
+    };
+    let top = resolve(directory)?;
+    if mount_table::containing(&top)?.is_some() || directory.is_relative() {
+        return on_directory(env, &connect(env), &top, args).await;
     }
+    let outside = || {
+        format!(
+            "{} is in no mount of Penstock, so the path starts at the root of the file system",
+            directory.display()
+        )
+    };
+    let run = async |client: &Client| {
+        on_directory(env, &admin::file::filesets(client), directory, args).await
+    };
+    cluster().with_context(outside)?.with_client(run).await
 }
 
-/// With `conversion`, the table changes too.
+async fn on_directory(
+    env: &Env,
+    filesets: &Filesets,
+    top: &Path,
+    args: &FilesetArgs,
+) -> anyhow::Result<()> {
+    let cluster = || {
+        anyhow::ensure!(
+            top.to_str().is_some(),
+            "the path of a quota or cache must be valid UTF-8; rename {}",
+            top.display()
+        );
+        Cluster::open(
+            env,
+            &cluster::file(&args.cluster)
+                .context("quotas and caches need the cluster file of an operator")?,
+        )
+    };
+    let path = top.to_string_lossy();
+    let limited = filesets.limits(top).await.map_err(failed("inspect", top))?;
+    match &args.verb {
+        FilesetVerb::Set(set) => {
+            let has_limits =
+                set.max_bytes.or(set.max_files).or(set.max_age).is_some() || set.cache.is_some();
+            let has_history = set.trash.is_some() || set.table.is_some();
+            anyhow::ensure!(
+                !has_history || !matches!(set.cache, Some(args::Cache::On(_))),
+                "a cache cannot have a trash or a table"
+            );
+            if has_limits {
+                cluster()?
+                    .with_client(async |client| limits::set(client, &path, set).await)
+                    .await?;
+            }
+            if has_history || !has_limits {
+                set_history(env, filesets, top, set).await?;
+            }
+        }
+        FilesetVerb::Remove { .. } => {
+            if limited.is_empty() || filesets.get(top).await?.is_some() {
+                filesets
+                    .remove(top)
+                    .await
+                    .map_err(failed("remove the fileset", top))?;
+            }
+            for LimitedDirectory { id, .. } in limited {
+                cluster()?
+                    .with_client(async |client| {
+                        let top = admin::file::find(client, &path).await?.id;
+                        limits::change(client, LimitId { top, ..id }, &path, None, false).await
+                    })
+                    .await?;
+            }
+        }
+        _ => anyhow::ensure!(
+            !limited.is_empty() || filesets.get(top).await?.is_some(),
+            "{path} is no fileset; `penstock fileset set` makes it one"
+        ),
+    }
+    print(filesets, top, args.json).await
+}
+
+async fn set_history(
+    env: &Env,
+    filesets: &Filesets,
+    top: &Path,
+    set: &SetArgs,
+) -> anyhow::Result<()> {
+    change_settings(
+        env,
+        filesets,
+        top,
+        FilesetChange {
+            trash_seconds: set.trash,
+            schedule: None,
+        },
+    )
+    .await?;
+    if let Some(table) = set.table {
+        let after_seconds = set.after.unwrap_or(Destination::AFTER_SECONDS);
+        let destination = table.0.map(|id| Destination {
+            table: ChainTableId(id),
+            after_seconds,
+        });
+        filesets
+            .set_conversion(top, destination)
+            .await
+            .map_err(failed("change the table of", top))?;
+    }
+    Ok(())
+}
+
+/// Changes the schedule or the trash.
 async fn change_settings(
     env: &Env,
-    directory: &Path,
+    filesets: &Filesets,
+    top: &Path,
     change: FilesetChange,
-    conversion: Option<Option<Destination>>,
-    is_json: bool,
 ) -> anyhow::Result<()> {
-    let (top, filesets) = (resolve(directory)?, connect(env));
-    let info = filesets
-        .set(&top, change)
+    let info = with_progress(env, filesets.set(top, change), || waiting(filesets))
         .await
-        .map_err(failed("change the settings of", &top))?;
-    if let Some(destination) = conversion {
-        filesets
-            .set_conversion(&top, destination)
-            .await
-            .map_err(failed("change the table of", &top))?;
+        .map_err(failed("change the settings of", top))?;
+    if info.trash_seconds > 0 || info.schedule != Schedule::default() {
+        warn_of_left_out(filesets, top).await?;
     }
-    print(env, &top, &info, is_json).await
+    Ok(())
+}
+
+/// What a request that takes long waits for.
+fn waiting(filesets: &Filesets) -> String {
+    filesets
+        .waiting_for()
+        .map_or(snapshots::WAITING.to_owned(), |why| {
+            format!("waiting: {why}")
+        })
+}
+
+/// Names the caches and data sets below a directory (protocol CP7). Returns whether there are any.
+async fn warn_of_left_out(filesets: &Filesets, top: &Path) -> anyhow::Result<bool> {
+    let found = filesets
+        .policies(top, &[Policy::Cache, Policy::DataSet])
+        .await
+        .map_err(failed("inspect", top))?;
+    for (path, policy) in &found {
+        out::warn(&format!(
+            "{} is {policy}, so snapshots, clones and the trash leave it out",
+            shown(path.as_os_str().as_bytes())
+        ));
+    }
+    Ok(!found.is_empty())
 }
 
 fn conversion_text(conversion: &Conversion) -> String {
@@ -276,15 +390,31 @@ fn conversion_text(conversion: &Conversion) -> String {
     )
 }
 
-async fn print(env: &Env, top: &Path, info: &FilesetInfo, is_json: bool) -> anyhow::Result<()> {
-    let conversion = connect(env).conversion(top).await;
-    let conversion = conversion.map_err(failed("inspect", top))?;
+async fn print(filesets: &Filesets, top: &Path, is_json: bool) -> anyhow::Result<()> {
+    let (info, conversion, limited) = tokio::try_join!(
+        filesets.get(top),
+        filesets.conversion(top),
+        filesets.limits(top)
+    )
+    .map_err(failed("inspect", top))?;
     if is_json {
         let mut shown = serde_json::to_value(info)?;
         shown["conversion"] = serde_json::to_value(conversion)?;
+        for kind in LimitKind::ALL {
+            shown[limits::word(kind)] =
+                serde_json::to_value(limited.iter().find(|it| it.id.kind == kind))?;
+        }
         return out::json(&shown);
     }
-    out::say(&format!("{} is fileset {}", top.display(), info.id));
+    out::say(&match &info {
+        Some(info) => format!("{} is fileset {}", top.display(), info.id),
+        None if limited.is_empty() => format!("{} is an ordinary directory again", top.display()),
+        None => top.display().to_string(),
+    });
+    limited.iter().for_each(|it| out::say(&limits::text(it)));
+    let Some(info) = &info else {
+        return Ok(());
+    };
     if !info.is_complete {
         out::say("files below it are still being added");
     }
@@ -294,6 +424,9 @@ async fn print(env: &Env, top: &Path, info: &FilesetInfo, is_json: bool) -> anyh
     conversion
         .iter()
         .for_each(|it| out::say(&conversion_text(it)));
+    for transfer in &info.transfers {
+        out::say(&format!("send       {}", common::text::transfer(transfer)));
+    }
     for warning in &info.warnings {
         out::say(&format!("warning    {warning}"));
     }
@@ -350,5 +483,8 @@ async fn list(cluster: &Cluster, only_with_warnings: bool, is_json: bool) -> any
         ],
         all.iter().map(row).collect(),
     );
+    if !only_with_warnings {
+        out::progress("--quotas and --caches list those");
+    }
     Ok(())
 }

@@ -44,6 +44,36 @@ mod tests {
         expect_file![format!("../../docs/reference/{name}.md")].assert_eq(text);
     }
 
+    /// What has `create` has `list` and `remove`, lists have no other name, and limits and "off"
+    /// have one spelling.
+    #[test]
+    fn all_commands_use_the_same_words() {
+        let mut left = vec![Args::command()];
+        while let Some(command) = left.pop() {
+            let name = command.get_name();
+            // A backup is a directory, and files keep their chains for ever.
+            if command.find_subcommand("create").is_some() && !["backup", "chain"].contains(&name) {
+                assert!(
+                    ["list", "remove"]
+                        .iter()
+                        .all(|it| command.find_subcommand(it).is_some()),
+                    "{name}"
+                );
+            }
+            assert!(
+                !["caches", "uploads", "quotas", "ls"].contains(&name),
+                "{name}"
+            );
+            for option in command.get_arguments().filter_map(|it| it.get_long()) {
+                assert!(
+                    !["bytes", "limit", "stop", "reset", "end", "disable"].contains(&option),
+                    "{name} --{option}"
+                );
+            }
+            left.extend(command.get_subcommands().cloned());
+        }
+    }
+
     /// Makes the help independent of the terminal and the environment.
     fn fixed(command: Command) -> Command {
         let command = command.term_width(110).disable_help_subcommand(true);

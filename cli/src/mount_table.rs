@@ -61,6 +61,15 @@ pub(crate) fn mounted_at(point: &Path) -> io::Result<Option<MountEntry>> {
     Ok(all()?.into_iter().rfind(|entry| entry.point == point))
 }
 
+/// The mount point of Penstock that an absolute path lies in, if any.
+pub(crate) fn containing(path: &Path) -> io::Result<Option<PathBuf>> {
+    let nearest = all()?
+        .into_iter()
+        .filter(|it| path.starts_with(&it.point))
+        .max_by_key(|it| it.point.iter().count());
+    Ok(nearest.filter(MountEntry::is_penstock).map(|it| it.point))
+}
+
 /// Whether a directory of the file system at `point` is mounted elsewhere too.
 pub(crate) fn is_bound_elsewhere(point: &Path) -> io::Result<bool> {
     mounted_at(point)?.map_or(Ok(false), |mounted| mounted.has_other_mounts())

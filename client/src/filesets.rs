@@ -6,6 +6,7 @@
 
 mod diff;
 mod restore;
+mod send;
 mod snapshots;
 mod trash;
 
@@ -17,23 +18,27 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use common::env::Env;
+use common::{env::Env, sync::Mutex};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
     codec,
-    fileset::FilesetInfo,
-    fileset::{Conversion, Destination},
-    rpc::Rpc as _,
-    rpc::meta::{
-        AtDirectory, DiffSnapshots, FilesetChange, GetConversion, GetFileset, ListSnapshots,
-        ListTrash, PageAt, RemoveFileset, SetConversion, SetFileset,
+    fileset::{Conversion, Destination, FilesetInfo, Policy},
+    limit::LimitedDirectory,
+    rpc::{
+        Rpc as _,
+        meta::{
+            AtDirectory, DiffSnapshots, FilesetChange, GetConversion, GetFileset, GetOwnLimits,
+            ListPolicies, ListSnapshots, ListTrash, PageAt, RemoveFileset, SetConversion,
+            SetFileset,
+        },
     },
     status::{Status, StatusCode},
 };
 
 pub use self::{
     restore::SnapshotRestored,
+    send::{ChangeLists, Sending},
     snapshots::CloneOptions,
     trash::{TrashOptions, TrashRun},
 };
@@ -67,6 +72,8 @@ impl FilesetRequest {
             ListSnapshots::METHOD,
             DiffSnapshots::METHOD,
             ListTrash::METHOD,
+            ListPolicies::METHOD,
+            GetOwnLimits::METHOD,
         ];
         !reads.contains(&self.method)
     }
@@ -124,6 +131,7 @@ pub trait FilesetTransport: Send + Sync + fmt::Debug + 'static {
 pub struct Filesets {
     env: Env,
     transport: Box<dyn FilesetTransport>,
+    waiting_for: Mutex<Option<String>>,
 }
 
 impl Filesets {
@@ -132,6 +140,7 @@ impl Filesets {
         Self {
             env: env.clone(),
             transport: Box::new(transport),
+            waiting_for: Mutex::default(),
         }
     }
 
@@ -182,6 +191,44 @@ impl Filesets {
         self.ask::<RemoveFileset>(top, &()).await
     }
 
+    /// The quota and the cache that were set on a directory.
+    ///
+    /// # Errors
+    /// When the path leads to no directory.
+    pub async fn limits(&self, top: &Path) -> Result<Vec<LimitedDirectory>, Status> {
+        self.ask::<GetOwnLimits>(top, &()).await
+    }
+
+    /// The directories at or below `top` that have one of these policies.
+    ///
+    /// # Errors
+    /// When the path leads to no directory.
+    pub async fn policies(
+        &self,
+        top: &Path,
+        wanted: &[Policy],
+    ) -> Result<Vec<(PathBuf, Policy)>, Status> {
+        let mut found = Vec::new();
+        for &policy in wanted {
+            let mut next = Some(Vec::new());
+            while let Some(position) = next {
+                let page = self.ask::<ListPolicies>(top, &(policy, position)).await?;
+                found.extend(
+                    page.paths
+                        .iter()
+                        .map(|it| (top.join(OsStr::from_bytes(it)).iter().collect(), policy)),
+                );
+                next = page.next;
+            }
+        }
+        Ok(found)
+    }
+
+    /// What the last request is waiting for, if a server has said so (protocol FD4).
+    pub fn waiting_for(&self) -> Option<String> {
+        self.waiting_for.lock().clone()
+    }
+
     async fn ask<M: AtDirectory>(
         &self,
         directory: &Path,
@@ -206,8 +253,11 @@ impl Filesets {
         loop {
             match self.transport.send(directory, request.clone()).await {
                 // The first snapshot of a large tree takes longer than one operation may.
-                Err(status) if status.code == StatusCode::InProgress => {}
+                Err(status) if status.code == StatusCode::InProgress => {
+                    *self.waiting_for.lock() = Some(status.message.to_string())
+                }
                 answer => {
+                    self.waiting_for.lock().take();
                     return codec::decode_body(&answer?)
                         .map_err(|error| Status::new(StatusCode::Malformed, error.to_string()));
                 }

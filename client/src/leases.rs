@@ -151,6 +151,8 @@ pub struct MetaLeases {
 }
 
 fn slot(fact: &Fact) -> usize {
+    let whole = fact.snapshot_top().map(Fact::Inode);
+    let fact = whole.as_ref().unwrap_or(fact);
     // Without a random seed, so that a simulated run can be repeated.
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(fact);
     usize::try_from(hash % SLOTS as u64).unwrap_or_default()

@@ -26,8 +26,8 @@ pub use crate::{
     client::{Client, ClientOptions, user_of_process},
     data_sets::{Arrived, Loaded, RefreshMode},
     filesets::{
-        CloneOptions, FilesetRequest, FilesetTransport, Filesets, KernelChecks, SnapshotRestored,
-        TrashOptions, TrashRun,
+        ChangeLists, CloneOptions, FilesetRequest, FilesetTransport, Filesets, KernelChecks,
+        Sending, SnapshotRestored, TrashOptions, TrashRun,
     },
     granted::Granted,
     leases::{Listener, MaySend, MetaLeases, Reply, Since},

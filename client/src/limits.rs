@@ -1,10 +1,9 @@
 //! Sets the limits of a directory, and counts what it contains (protocol QU4).
 
 use types::{
-    id::InodeId,
-    limit::{LimitKind, Limits},
-    rpc::meta::{Recount, RecountRequest, SetCache, SetLimitsRequest, SetQuota},
-    status::{Status, StatusCode},
+    limit::{LimitId, LimitKind},
+    rpc::meta::{ContinueCount, SetCache, SetLimitsRequest, SetQuota},
+    status::Status,
     user::Identity,
 };
 
@@ -12,7 +11,7 @@ use crate::meta::MetaClient;
 
 /// Sets or removes a quota, or the limits of a cache directory. If the directory has content, this
 /// visits all of it, and calls `progress` with the number of names so far. If that is interrupted,
-/// the next call visits it again.
+/// a server goes on.
 ///
 /// # Errors
 /// `NotEmpty` if the directory has content that would get into a quota or cache, and the request
@@ -21,18 +20,18 @@ pub async fn set_limits(
     meta: &MetaClient,
     who: &Identity,
     kind: LimitKind,
-    mut request: SetLimitsRequest,
-    progress: impl FnMut(u64) + Send,
+    request: SetLimitsRequest,
+    mut progress: impl FnMut(u64) + Send,
 ) -> Result<(), Status> {
+    let id = LimitId {
+        kind,
+        top: request.top,
+    };
+    finish(meta, who, id, &mut progress).await?;
     if set(meta, who, kind, &request).await? {
         return Ok(());
     }
-    recount(meta, who, kind, request.top, progress).await?;
-    if let Some(Limits { is_complete, .. }) = &mut request.limits {
-        *is_complete = true;
-        set(meta, who, kind, &request).await?;
-    }
-    Ok(())
+    finish(meta, who, id, &mut progress).await
 }
 
 async fn set(
@@ -47,31 +46,14 @@ async fn set(
     }
 }
 
-async fn recount(
+/// Makes the steps of a count until it has ended.
+async fn finish(
     meta: &MetaClient,
     who: &Identity,
-    kind: LimitKind,
-    top: InodeId,
-    mut progress: impl FnMut(u64) + Send,
+    id: LimitId,
+    progress: &mut (impl FnMut(u64) + Send),
 ) -> Result<(), Status> {
-    let (mut names, mut left) = (0, vec![(top, Vec::new())]);
-    while let Some((directory, after)) = left.pop() {
-        let request = RecountRequest {
-            kind,
-            directory,
-            after,
-        };
-        let page = match meta.call::<Recount>(who, &request).await {
-            Ok(page) => page,
-            // The directory was removed, or it belongs to another user.
-            Err(status) if [StatusCode::Stale, StatusCode::AccessDenied].contains(&status.code) => {
-                continue;
-            }
-            Err(status) => return Err(status),
-        };
-        left.extend(page.last.map(|last| (directory, last)));
-        left.extend(page.directories.into_iter().map(|it| (it, Vec::new())));
-        names += page.names;
+    while let Some(names) = meta.call::<ContinueCount>(who, &id).await? {
         progress(names);
     }
     Ok(())

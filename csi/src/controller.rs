@@ -141,7 +141,7 @@ impl controller_server::Controller for Controller {
         check_all(request.volume_capability.as_slice())?;
         let Volume::Claim(name) = &volume else {
             return Err(Status::invalid_argument(
-                "a static volume cannot be expanded; use `penstock admin quota set`",
+                "a static volume cannot be expanded; use `penstock fileset set`",
             ));
         };
         let claim = self

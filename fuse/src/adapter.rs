@@ -98,11 +98,10 @@ fn reply_entry(
     // Before the answer, because the kernel may forget the inode right after it.
     inodes.remember(inode, since);
     inodes.named(inode.id, directory, name);
-    let mut attributes = attr::of(inode);
-    // The kernel looks up `..` in directories that it has forgotten.
-    attributes.ino = core.top.number(inode.id);
     let entry = Entry {
-        attributes,
+        // The kernel looks up `..` in directories that it has forgotten.
+        node: core.top.number(inode.id),
+        attributes: attr::of(inode),
         generation: inode.generation(),
         valid: answers.validity(core, inode.id, since),
         named: match answers {

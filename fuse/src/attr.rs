@@ -21,7 +21,7 @@ const SECTOR: u64 = 512;
 /// The bits of a mode that chmod(2) can change.
 const PERMISSIONS: u32 = 0o7777;
 
-/// The kernel's attributes of an inode. Its number is the inode id; the root is 1 on both sides.
+/// The kernel's attributes of an inode.
 pub(crate) fn of(inode: &Inode) -> abi::fuse_attr {
     let length = inode.length();
     // Never zero for a file with content: some programs would assume that the whole file is a hole,
@@ -31,7 +31,7 @@ pub(crate) fn of(inode: &Inode) -> abi::fuse_attr {
     let (mtime, mtimensec) = time(inode.times.mtime_ns);
     let (ctime, ctimensec) = time(signed(inode.times.ctime_ns));
     abi::fuse_attr {
-        ino: inode.id.0,
+        ino: inode.number(),
         size: length,
         blocks: used.div_ceil(SECTOR),
         atime,

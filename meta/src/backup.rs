@@ -18,12 +18,13 @@ pub mod inspect;
 pub mod losses;
 pub mod manifest;
 pub mod paths;
+mod policies;
 pub mod records;
 pub mod references;
 pub mod restore;
 mod rewrite;
-pub mod snapshots;
 pub mod source;
+pub mod versions;
 
 use std::{
     io,

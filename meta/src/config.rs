@@ -81,6 +81,11 @@ pub struct MetaConfig {
     /// Files with fewer bytes keep their replicas in a fileset with a coded table. Each shard takes
     /// at least 64 KiB on its disk.
     pub coded_bytes_min: u64,
+    /// For how many seconds after the start of a backup, merges and erasure coding keep the old
+    /// form of the data that it needs.
+    pub backup_window_s: u64,
+    /// With FoundationDB: for how many seconds they keep the old form of all data, for `fdbbackup`.
+    pub fdb_backup_window_s: u64,
     /// Log filter, for example "meta=debug,info".
     pub log: String,
     /// Log lines as "text" or "json".
@@ -110,6 +115,8 @@ impl Default for MetaConfig {
             orphan_scan_s: 24 * 3600,
             cleanup_delay_s: 3600,
             coded_bytes_min: 256 << 10,
+            backup_window_s: 48 * 3600,
+            fdb_backup_window_s: 0,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
         }

@@ -11,11 +11,12 @@ use types::{
     id::{ChainId, ClientId, InodeId},
     layer::Stack,
     layout::Layout,
+    limit::Amount,
     status::{Detail, Status, StatusCode},
     version::TruncateVersion,
 };
 
-use crate::limiters::Growth;
+use crate::filesets::limits::limiters::Growth;
 
 /// Why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,16 +89,16 @@ pub enum MetaError {
     #[error("no such name in a directory of a data set")]
     NotImported,
     /// EXDEV
-    #[error("a directory with objects of a bucket cannot be moved; copy it instead")]
-    HasObjects,
-    /// EXDEV
-    #[error("a name cannot be moved or linked into another tree; copy the file instead")]
-    OtherTree,
-    /// EXDEV
-    #[error(
-        "this name cannot be moved or linked across the border of a quota or cache directory; copy it instead"
-    )]
-    OtherLimits,
+    #[error(transparent)]
+    CrossesBorder(Border),
+    /// EXDEV for a move, and otherwise EINVAL
+    #[error("{pair}; choose another directory")]
+    Incompatible {
+        /// Both policies with their directories.
+        pair: String,
+        /// A directory was to get another name.
+        is_move: bool,
+    },
     /// EDQUOT
     #[error("the quota of directory {top} is used up; `df` on the directory shows it")]
     QuotaExceeded {
@@ -219,9 +220,7 @@ pub enum MetaError {
     /// EROFS
     #[error("a snapshot cannot be changed; copy or clone the file to another directory first")]
     InSnapshot,
-    /// EXDEV
-    #[error("a directory cannot be moved out of its fileset; copy or clone it instead")]
-    LeavesFileset,
+
     /// EXDEV
     #[error(
         "inode {inode} would be in more than {most} filesets; remove one of them with `penstock fileset remove`"
@@ -233,20 +232,19 @@ pub enum MetaError {
         most: usize,
     },
     /// EMLINK
-    #[error("the fileset has {most} snapshots; remove some of them")]
+    #[error("the {of} has {most} snapshots; remove some of them")]
     TooManySnapshots {
+        /// The fileset or the cluster.
+        of: &'static str,
         /// The limit.
         most: usize,
     },
     /// EDQUOT
     #[error(
-        "snapshots alone keep {kept} bytes, which is more than the quota of {most}; remove some of them"
-    )]
+        "snapshots alone keep {} bytes and {} files, which is more than the quota allows; remove some of them", kept.bytes, kept.files)]
     SnapshotsTooLarge {
-        /// The bytes.
-        kept: u64,
-        /// The quota.
-        most: u64,
+        /// What they keep.
+        kept: Amount,
     },
     /// ENOTEMPTY
     #[error("directory {inode} has snapshots; `penstock snapshot list` shows them")]
@@ -331,6 +329,25 @@ pub enum MetaError {
     Needs(Need),
 }
 
+/// What a name cannot be moved or linked across. `mv` makes a copy then.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Border {
+    /// That of a tree or a snapshot.
+    #[error("a name cannot be moved or linked into another tree; copy the file instead")]
+    Tree,
+    /// That of a quota or a cache.
+    #[error(
+        "this name cannot be moved or linked across the border of a quota or cache directory; copy it instead"
+    )]
+    Limits,
+    /// That of a fileset with snapshots or settings.
+    #[error("a directory cannot be moved out of its fileset; copy or clone it instead")]
+    Fileset,
+    /// That of the objects of a bucket.
+    #[error("a directory with objects of a bucket cannot be moved; copy it instead")]
+    Objects,
+}
+
 /// What an operation needs from outside before it can continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Need {
@@ -354,7 +371,13 @@ pub enum Need {
     /// The top layer of a file must be sealed and frozen (protocol LY5).
     Freeze(InodeId),
     /// A directory must get entries from its origin (protocol CL2).
-    Fill(InodeId, Unfilled),
+    Fill(InodeId),
+    /// The lazy clones in a fileset must be filled (protocol HI5).
+    FillClones(FilesetId),
+    /// The unused fileset with this top must end (protocol VO2).
+    EndFileset(InodeId),
+    /// The snapshots of a fileset must be measured (protocol HI6).
+    Measure(FilesetId),
     /// A directory must become a fileset with this label, before it gets a trash (protocol TS5).
     Fileset(InodeId, String),
     /// A directory must be added to a fileset, before it moves there (protocol TS5).
@@ -376,15 +399,6 @@ pub enum Need {
         /// The client.
         client: ClientId,
     },
-}
-
-/// The entries that an operation needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unfilled {
-    /// All, in a clone.
-    All,
-    /// These, in `.snapshots`.
-    Names(Vec<Vec<u8>>),
 }
 
 impl AsKvError for MetaError {
@@ -409,10 +423,12 @@ impl MetaError {
             Self::AccessDenied { .. } => StatusCode::AccessDenied,
             Self::NotPermitted { .. } => StatusCode::NotPermitted,
             Self::ReadOnly | Self::OfDataSet | Self::NeedsCopy { .. } => StatusCode::ReadOnly,
-            Self::OtherTree | Self::OtherLimits | Self::HasObjects => StatusCode::OtherTree,
+            Self::CrossesBorder(_) | Self::Incompatible { is_move: true, .. } => {
+                StatusCode::OtherTree
+            }
             Self::QuotaExceeded { .. } => StatusCode::QuotaExceeded,
             Self::TooLong { .. } => StatusCode::NameTooLong,
-            Self::InvalidArgument { .. } => StatusCode::InvalidArgument,
+            Self::InvalidArgument { .. } | Self::Incompatible { .. } => StatusCode::InvalidArgument,
             Self::LinkLimit { .. } => StatusCode::LinkLimit,
             Self::FileTooLarge { .. } => StatusCode::FileTooLarge,
             Self::Stale { .. } => StatusCode::Stale,
@@ -426,7 +442,7 @@ impl MetaError {
             Self::NotSupported { .. } => StatusCode::NotSupported,
             Self::DataLost { .. } | Self::Incomplete { .. } => StatusCode::DataLost,
             Self::InSnapshot => StatusCode::ReadOnly,
-            Self::LeavesFileset => StatusCode::OtherTree,
+
             Self::TooManyFilesets { .. } => StatusCode::OtherTree,
             Self::TooManySnapshots { .. } => StatusCode::LinkLimit,
             Self::SnapshotsTooLarge { .. } => StatusCode::QuotaExceeded,

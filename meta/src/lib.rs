@@ -16,7 +16,7 @@ pub mod error;
 pub mod rules;
 mod startup;
 
-pub mod limiters;
+pub mod filesets;
 pub mod store;
 
 pub mod backup;

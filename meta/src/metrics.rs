@@ -4,6 +4,8 @@ use metrics::{counter, gauge};
 
 /// Entries that the last scan of the garbage queue has found.
 const GARBAGE_ENTRIES: &str = "penstock_meta_garbage_entries";
+/// The age of the oldest copy that `penstock snapshot send` keeps at another site.
+const SEND_AGE: &str = "penstock_meta_send_age_seconds";
 /// Finished entries of the garbage queue.
 const GARBAGE_DONE: &str = "penstock_meta_garbage_done_total";
 /// Chunks that were removed for entries of the garbage queue.
@@ -70,4 +72,9 @@ pub(crate) fn orphan_removed(chunks: u64) {
 /// Counts write sessions of lost clients that were ended.
 pub(crate) fn session_pruned() {
     counter!(SESSIONS_PRUNED).increment(1);
+}
+
+/// Sets the age of the oldest copy at another site.
+pub(crate) fn send_age(seconds: u64) {
+    gauge!(SEND_AGE).set(f64::from(u32::try_from(seconds).unwrap_or(u32::MAX)));
 }

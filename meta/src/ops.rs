@@ -10,18 +10,13 @@ pub mod acl;
 pub mod attributes;
 pub mod backups;
 pub(crate) mod batch;
-mod counting;
 pub mod data_sets;
 pub mod files;
-pub(crate) mod filesets;
-pub mod history;
 pub mod locks;
 pub mod names;
 pub mod naming;
-pub mod quotas;
 mod resizing;
 pub mod resolve;
-pub mod snapshots;
 pub mod stat_fs;
 pub mod trees;
 pub mod uses;
@@ -51,8 +46,8 @@ use types::{
 use self::naming::Naming;
 use crate::{
     error::MetaError,
+    filesets::{limits::limiters::GrowthPermit, removal},
     leases::{OpenElsewhere, Opened},
-    limiters::GrowthPermit,
     rules::{chain_picker::ChainPicker, grant::Uses, permission::Ownership},
     store::{
         self,
@@ -245,6 +240,8 @@ pub struct Context<'a> {
     /// The client that manages the locks of the file was asked for them, and has not stored them in
     /// time.
     pub locks_are_kept: bool,
+    /// See `Kv::is_short`.
+    pub is_short: bool,
     /// Files that other clients have open.
     pub open_elsewhere: Arc<OpenElsewhere>,
 }
@@ -295,7 +292,7 @@ impl Context<'_> {
     }
 
     /// A session that the caller names, unless it is foreign.
-    async fn session(
+    pub(crate) async fn session(
         &self,
         txn: &mut dyn Transaction,
         inode: InodeId,
@@ -306,7 +303,7 @@ impl Context<'_> {
     }
 
     /// Adds an entry to the garbage queue, and wakes the collector.
-    fn queue(&self, txn: &mut dyn Transaction, inode: InodeId, garbage: Garbage) {
+    pub(crate) fn queue(&self, txn: &mut dyn Transaction, inode: InodeId, garbage: Garbage) {
         let entry = Entry {
             queued_ns: self.now_ns,
             inode,
@@ -340,8 +337,8 @@ impl Context<'_> {
             store::inode::store(txn, inode);
             return Ok(());
         }
-        history::removal::forget(txn, self, inode).await?;
-        if inode.kind() == FileKind::File && history::removal::is_special(inode) {
+        removal::forget(txn, self, inode).await?;
+        if inode.kind() == FileKind::File && removal::is_special(inode) {
             self.open_elsewhere.wants(inode.id);
         } else if let Some(layout) = inode.layout() {
             let entry = Entry {
@@ -388,7 +385,7 @@ fn seen_change(names: &[Name<'_>], changed: &ChangedNames) -> Vec<Fact> {
 }
 
 /// An inode that has one name.
-fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
+pub(crate) fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
     let flags = match data {
         InodeData::File { .. } => InodeFlags::HOLES_KNOWN,
         _ => InodeFlags::NONE,
@@ -426,11 +423,9 @@ async fn new_name(
 
 /// The inode as clients see it: a directory gets the times and the link count that its content
 /// determines. A truncate that has not finished is hidden.
-async fn shown(txn: &mut dyn Transaction, inode: Inode) -> Result<Inode, MetaError> {
+pub(crate) async fn shown(txn: &mut dyn Transaction, inode: Inode) -> Result<Inode, MetaError> {
     let mut inode = store::with_content(txn, inode).await?;
-    if inode.is_in_snapshot() && inode.nlink > 0 {
-        inode.nlink = inode.rare.name_count.unwrap_or(inode.nlink);
-    }
+
     if let InodeData::File { truncating, .. } = &mut inode.data {
         *truncating = None;
     }

@@ -27,19 +27,21 @@ use types::{
     node::NodeKind,
 };
 
-use crate::startup::fileset_reports::FilesetReports;
 use crate::{
     background::{
-        cache_trimmer::CacheTrimmer,
         gc::{Collector, CollectorTiming},
-        keeper::{Keeper, KeeperTiming},
         orphans::OrphanRemover,
         prune::{ResultPruner, SessionPruner},
         space_watch::SpaceWatch,
     },
-    backup::snapshots::SnapshotPruner,
+    backup::versions::VersionPruner,
     config::{KvKind, MetaConfig},
     error::MetaError,
+    filesets::{
+        keeper::{Keeper, KeeperTiming},
+        limits::cache_trimmer::CacheTrimmer,
+        settings::reports::FilesetReports,
+    },
     leases::{
         HomeKeeper,
         shared::{MarkSweeper, Marker, Peers, Refuse, Roster},
@@ -572,6 +574,10 @@ fn start_workers(
             scan: timing.scan,
             delay: Duration::from_secs(config.cleanup_delay_s),
             coded_bytes_min: config.coded_bytes_min,
+            backup_window: Duration::from_secs(match config.kv {
+                KvKind::Embedded => config.backup_window_s,
+                KvKind::Fdb => config.fdb_backup_window_s,
+            }),
         };
         starting.start(settled.then(Keeper::new(namespace.clone(), lane, timing, end.clone())));
     }
@@ -582,7 +588,7 @@ fn start_workers(
     starting.start(settled.then(ResultPruner::new(namespace.clone())));
     starting.start(settled.then(SpaceWatch::new(namespace.clone())));
     starting.start(settled.then(IdRecorder(namespace.ids.clone())));
-    starting.start(settled.then(SnapshotPruner::new(namespace.snapshots.clone())));
+    starting.start(settled.then(VersionPruner::new(namespace.versions.clone())));
     starting.start(settled.then(orphans));
     starting.start(settled.then(CacheTrimmer::new(namespace.clone())));
 }

@@ -1,14 +1,12 @@
 //! Runs the operations on the namespace: in transactions, with retries and stored results. Gets for
 //! them what they need from outside.
 
-mod admissions;
 mod attempts;
 mod call;
 mod capabilities;
 mod changes;
 pub mod duty;
 mod failures;
-mod freezer;
 pub mod inode_ids;
 mod inspection;
 mod leasing;
@@ -17,7 +15,6 @@ pub mod merge;
 mod peers;
 mod rising_clock;
 mod routes;
-mod snapshotting;
 pub mod truncate;
 
 use std::sync::{
@@ -48,17 +45,19 @@ use types::{
 use self::{
     call::{Attempt, keep_result},
     failures::Failures,
-    freezer::Freezer,
     inode_ids::InodeIds,
     lock_waits::LockWaits,
     rising_clock::RisingClock,
     truncate::Truncates,
 };
 use crate::{
-    backup::snapshots::Snapshots,
+    backup::versions::Versions,
     error::{MetaError, Need},
+    filesets::{
+        freezer::Freezer,
+        limits::limiters::{Growth, Limiters},
+    },
     leases::{Author, LeaseServer, LeasedKv, OpenElsewhere},
-    limiters::Limiters,
     ops::{AskedChains, Context, Operation, files::close},
     remote::{chunks::Chunks, cluster::Cluster},
     rules::{chain_picker::ChainPicker, free_space},
@@ -109,13 +108,13 @@ pub struct Namespace {
     pub(crate) freezer: Freezer,
     /// Wakes the worker of each `Lane`.
     pub(crate) tasks: [Notify; 3],
-    pause_ended: Notify,
+    pub(crate) pause_ended: Notify,
     /// Held during a step of a walk.
-    walking: tokio::sync::Mutex<()>,
+    pub(crate) walking: tokio::sync::Mutex<()>,
     /// Wakes the garbage collector.
     pub(crate) garbage: Notify,
-    /// Snapshots of the store that clients read for backups.
-    pub snapshots: Arc<Snapshots>,
+    /// Versions of the store that clients read for backups.
+    pub versions: Arc<Versions>,
     /// The inode ids that this server hands out.
     pub ids: Arc<InodeIds>,
     pub(crate) failures: Failures,
@@ -155,7 +154,7 @@ impl Namespace {
             pause_ended: Notify::new(),
             walking: Default::default(),
             garbage: Notify::new(),
-            snapshots: Arc::new(Snapshots::new(env)),
+            versions: Arc::new(Versions::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),
             failures: Failures::default(),
             lock_waits: LockWaits::default(),
@@ -313,15 +312,6 @@ impl Namespace {
         })
     }
 
-    /// Tells the chain picker how full the disks are. Returns how many chains have little space.
-    ///
-    /// # Errors
-    /// The error of the manager.
-    pub async fn look_at_space(&self, deadline: Instant) -> Result<usize, MetaError> {
-        let space = self.cluster.space(deadline).await?;
-        Ok(self.picker.note_space(&self.cluster.routing(), &space))
-    }
-
     /// Ends the session of a client that is gone (protocol M7).
     ///
     /// # Errors
@@ -390,6 +380,7 @@ impl Namespace {
             replayed: AtomicBool::new(false),
             hides_names: AtomicBool::new(false),
             locks_are_kept: false,
+            is_short: self.kv.is_short(),
             open_elsewhere: Arc::new(self.leases.open_elsewhere()),
         }
     }
@@ -465,7 +456,13 @@ impl Namespace {
         }
         let may_be_long = matches!(
             need,
-            Need::Settle(_) | Need::Walk(_) | Need::PauseEnd | Need::Freeze(_) | Need::Fill(..)
+            Need::Settle(_)
+                | Need::Walk(_)
+                | Need::PauseEnd
+                | Need::Freeze(_)
+                | Need::Fill(_)
+                | Need::FillClones(_)
+                | Need::Measure(_)
         );
         match need {
             Need::FinishTruncate(inode) => {
@@ -497,7 +494,10 @@ impl Namespace {
                     .freeze(&[inode], Some(Author::new(ctx.caller.client, deadline)))
                     .await?
             }
-            Need::Fill(directory, part) => self.fill(directory, part, deadline).await?,
+            Need::Fill(directory) => self.fill(directory, deadline).await?,
+            Need::FillClones(id) => self.fill_clones(id, deadline).await?,
+            Need::EndFileset(top) => self.end_unused(top, deadline).await?,
+            Need::Measure(id) => self.await_measurement(id, deadline).await?,
             Need::Fileset(top, label) => self.begin_fileset(top, label, deadline).await?,
             Need::Join(directory, id) => self.join(directory, id, deadline).await?,
             Need::Walk(id) => self.finish_walk(id, deadline).await?,
@@ -508,17 +508,7 @@ impl Namespace {
                     ctx.more_inodes.push(self.ids.next(None, deadline).await?);
                 }
             }
-            Need::Permit(mut growth) => {
-                if let Some(held) = ctx.admissions.iter().find(|held| held.id == growth.id) {
-                    // The operation still needs what it has asked for before.
-                    growth.needed = growth.needed.plus(held.amount.minus(growth.needed));
-                }
-                // Operations wait for a quota first and for a cache second, so they never wait for
-                // each other in a circle.
-                ctx.admissions.retain(|held| held.id.kind < growth.id.kind);
-                let admission = Box::pin(self.admit_anywhere(growth, deadline)).await?;
-                ctx.admissions.push(Arc::new(admission));
-            }
+            Need::Permit(growth) => self.add_permit(ctx, growth, deadline).await?,
             Need::Locks { inode, client } => {
                 let are_stored = self.ask_for_locks(inode, client, deadline).await?;
                 ctx.locks_are_kept = !are_stored;
@@ -530,7 +520,25 @@ impl Namespace {
         Ok(())
     }
 
-    fn wake_collector(&self, ctx: &Context<'_>) {
+    async fn add_permit(
+        &self,
+        ctx: &mut Context<'_>,
+        mut growth: Growth,
+        deadline: Instant,
+    ) -> Result<(), MetaError> {
+        if let Some(held) = ctx.admissions.iter().find(|held| held.id == growth.id) {
+            // The operation still needs what it has asked for before.
+            growth.needed = growth.needed.plus(held.amount.minus(growth.needed));
+        }
+        // Operations wait for permits in the order of their ids, so they never wait for
+        // each other in a circle.
+        ctx.admissions.retain(|held| held.id < growth.id);
+        let admission = Box::pin(self.admit_anywhere(growth, deadline)).await?;
+        ctx.admissions.push(Arc::new(admission));
+        Ok(())
+    }
+
+    pub(crate) fn wake_collector(&self, ctx: &Context<'_>) {
         if ctx.queued.load(Ordering::Relaxed) {
             self.garbage.notify_one();
         }

@@ -1,5 +1,4 @@
 //! What a metadata server does before it serves.
 
-pub(crate) mod fileset_reports;
 pub(crate) mod settling;
 pub(crate) mod store_check;

@@ -21,7 +21,7 @@ pub mod record;
 pub mod server;
 pub mod session;
 pub mod subdirectories;
-pub mod unreported;
+pub mod table;
 pub mod upload;
 pub mod xattr;
 
@@ -31,10 +31,10 @@ use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
     codec::{self, Versioned},
     id::{InodeId, NodeId},
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeFlags},
 };
 
-use self::server::counters;
+use self::{server::counters, session::unreported};
 use crate::error::MetaError;
 
 /// The ranges of records that are soon removed again. The embedded store keeps them in a tree of
@@ -62,6 +62,7 @@ pub fn queues() -> Vec<KeyRange> {
         trash::NAMES,
         trash::BY_TIME,
         work::PREFIX,
+        filesets::slots::FREE.prefix,
     ];
     prefixes.map(|prefix| KeyRange::prefix(&prefix)).into()
 }
@@ -134,6 +135,12 @@ pub async fn forget(
     inode::clear(txn, inode.id);
     counters::count(txn, node, -1);
     limit::forget(txn, inode).await?;
+    if let Some(parent) = inode
+        .parent()
+        .filter(|_| inode.flags.contains(InodeFlags::HAS_POLICIES))
+    {
+        filesets::inner::clear(txn, parent, inode.id);
+    }
     if inode.is_protected() {
         // It has got its flags after its tree was removed.
         protected::mark(txn, inode.id, false);

@@ -33,8 +33,8 @@ use types::{
         Caller,
         backup::{BeginBackupReply, ReadBackupReply, ReadBackupRequest},
         meta::{
-            AcceptLoss, GetAttr, InodeRequest, ListLacking, ListLackingRequest, NoteBackup, Open,
-            OpenRequest,
+            AcceptLoss, GetAttr, InodeRequest, ListLacking, ListLackingRequest, Loss, NoteBackup,
+            Open, OpenRequest,
         },
     },
     status::{Status, StatusCode},
@@ -55,7 +55,7 @@ struct Reader<'a> {
 #[async_trait]
 impl Source for Reader<'_> {
     async fn begin(&self) -> Result<BeginBackupReply, Status> {
-        let snapshots = &self.world.namespace().snapshots;
+        let snapshots = &self.world.namespace().versions;
         let begun = snapshots.begin(&*self.world.kv, &self.caller)?;
         self.world.file(ROOT, "made meanwhile").await;
         self.world.unlink(ROOT, "3").await.unwrap();
@@ -63,12 +63,12 @@ impl Source for Reader<'_> {
     }
 
     async fn read(&self, request: &ReadBackupRequest) -> Result<ReadBackupReply, Status> {
-        let snapshots = &self.world.namespace().snapshots;
+        let snapshots = &self.world.namespace().versions;
         Ok(snapshots.read(&self.caller, request).await?)
     }
 
     async fn end(&self) -> Result<(), Status> {
-        self.world.namespace().snapshots.end(self.caller.client);
+        self.world.namespace().versions.end(self.caller.client);
         Ok(())
     }
 
@@ -285,7 +285,7 @@ async fn a_restore_distinguishes_losses_from_holes_and_keeps_new_data() {
     let lacking = ["/3", "/emptied", "/half", "/hole_removed", "/removed"];
     assert_eq!(
         restored.lacking,
-        lacking.map(|path| path.as_bytes().to_vec())
+        lacking.map(|path| (Loss::Lost, path.as_bytes().to_vec()))
     );
     assert_eq!((restored.changed, restored.newer), (2, 1));
 
@@ -302,7 +302,10 @@ async fn a_restore_distinguishes_losses_from_holes_and_keeps_new_data() {
         let expected = match *name {
             "grown" => Ok(5 * chunk + 7),
             "shorter" => Ok(chunk + 7),
-            _ if restored.lacking.contains(&format!("/{name}").into_bytes()) => {
+            _ if restored
+                .lacking
+                .contains(&(Loss::Lost, format!("/{name}").into_bytes())) =>
+            {
                 Err(StatusCode::DataLost)
             }
             _ => Ok(2 * chunk + 100),
@@ -323,7 +326,7 @@ async fn a_restore_distinguishes_losses_from_holes_and_keeps_new_data() {
         .unwrap()
         .files
         .into_iter()
-        .map(|(_, path)| path)
+        .map(|(_, _, path)| path)
         .collect();
     left.sort_unstable();
     assert_eq!(left, [b"/3".to_vec(), b"/hole_removed".to_vec()]);

@@ -24,6 +24,12 @@ pub(crate) async fn scan(kv: &dyn Kv, prefix: &[u8]) -> Vec<(Vec<u8>, Bytes)> {
 
 /// Panics when an invariant is violated.
 pub(crate) async fn check(kv: &dyn Kv) {
+    let found = problems(kv).await;
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// The invariants that are violated.
+pub(crate) async fn problems(kv: &dyn Kv) -> Vec<String> {
     let records = scan(kv, b"").await;
     let mut inodes = Inodes::default();
     for (key, value) in &records {
@@ -33,6 +39,5 @@ pub(crate) async fn check(kv: &dyn Kv) {
     for (key, value) in &records {
         names.read(key, value);
     }
-    let problems = names.finish().problems;
-    assert_eq!(problems.count, 0, "{}", problems.described.join("\n"));
+    names.finish().problems.described
 }

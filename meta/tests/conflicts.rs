@@ -11,10 +11,11 @@ use meta::{
     store::{
         dentry, directory_times,
         garbage::{Entry, Garbage},
-        idempotency, inode, lock,
-        lock::LockHolder,
+        idempotency, inode,
+        lock::{self, LockHolder},
         server::counters::count_key,
-        session, subdirectories, unreported, xattr,
+        session::{self, unreported},
+        subdirectories, xattr,
     },
 };
 use types::{
@@ -94,6 +95,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         hides_names: AtomicBool::new(false),
         has_tasks: Default::default(),
         locks_are_kept: false,
+        is_short: false,
         open_elsewhere: Arc::default(),
     };
     work(&ctx).await

@@ -1,11 +1,15 @@
 //! Filesets, snapshots, clones and the trash (protocol VO, SN, CL and TS).
 
 mod batches;
+mod combinations;
 mod mistakes;
 mod model;
 mod plain;
+mod planted;
+mod quotas;
 mod real;
 mod restores;
+mod views;
 mod walks;
 
 use std::{path::Path, time::Duration};

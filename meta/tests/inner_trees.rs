@@ -222,17 +222,24 @@ async fn no_key_escapes_the_quota_of_its_tree() {
         includes_content: true,
     };
     world.run::<SetQuota>(quota).await.unwrap();
-    let refused = Some(StatusCode::NotPermitted);
-    assert_eq!(
-        within::<ProvideTree>(&world, top, provide(top, "a", 9000))
-            .await
-            .err(),
-        refused
-    );
-    assert_eq!(
-        within::<RaiseLimits>(&world, top, raise(top, "earlier", 9000))
-            .await
-            .err(),
-        refused
-    );
+    world
+        .recount(
+            &types::user::Identity::root(),
+            types::limit::LimitKind::Quota,
+            top,
+        )
+        .await;
+    let new = within::<ProvideTree>(&world, top, provide(top, "a", 9000))
+        .await
+        .unwrap();
+    let raised = within::<RaiseLimits>(&world, top, raise(top, "earlier", 9000))
+        .await
+        .unwrap()
+        .unwrap();
+    for inner in [new, raised] {
+        assert_eq!(
+            world.put(inner.top, "file", 5001).await,
+            Err(StatusCode::QuotaExceeded)
+        );
+    }
 }

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use meta::background::cache_trimmer::CacheTrimmer;
+use meta::filesets::limits::cache_trimmer::CacheTrimmer;
 use types::{
     id::{ChainId, InodeId, SessionId},
     lease::Fact,
-    limit::{Amount, LimitKind, LimitedDirectory, Limits},
+    limit::{Amount, LimitId, LimitKind, LimitedDirectory, Limits},
     rpc::meta::{
-        CacheUse, CreateRequest, FollowRequest, GetQuota, InodeRequest, LengthReport, Link,
-        LinkRequest, ListLimits, NoteUses, Recount, RecountRequest, RemoveTree, RenameMode,
-        Reserve, ReserveRequest, SetCache, SetLimitsRequest, SetQuota, Sync, SyncRequest,
-        Unreserve,
+        CacheUse, ContinueCount, CreateRequest, FollowRequest, GetQuota, InodeRequest,
+        LengthReport, Link, LinkRequest, ListLimits, NoteUses, RemoveTree, RenameMode, Reserve,
+        ReserveRequest, SetCache, SetLimitsRequest, SetQuota, Sync, SyncRequest, Unreserve,
     },
     status::StatusCode,
     user::Identity,
@@ -96,17 +95,12 @@ impl World {
     }
 
     pub(crate) async fn recount(&self, who: &Identity, kind: LimitKind, top: InodeId) {
-        let mut left = vec![(top, Vec::new())];
-        while let Some((directory, after)) = left.pop() {
-            let request = RecountRequest {
-                kind,
-                directory,
-                after,
-            };
-            let page = self.run_as::<Recount>(who, request).await.unwrap();
-            left.extend(page.last.map(|last| (directory, last)));
-            left.extend(page.directories.into_iter().map(|it| (it, Vec::new())));
-        }
+        while self
+            .run_as::<ContinueCount>(who, LimitId { kind, top })
+            .await
+            .unwrap()
+            .is_some()
+        {}
     }
 
     pub(crate) async fn link(
@@ -246,7 +240,7 @@ async fn a_file_takes_its_bytes_along_and_a_directory_cannot_cross_a_border() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn existing_content_is_counted_and_an_inner_quota_keeps_its_own() {
+async fn existing_content_is_counted_for_all_quotas_above_it() {
     let world = World::new().await;
     let (top, root) = (world.mkdir(ROOT, "team").await, Identity::root());
     let inner = world.mkdir(top, "inner").await;
@@ -265,7 +259,7 @@ async fn existing_content_is_counted_and_an_inner_quota_keeps_its_own() {
     }
     assert_eq!(
         (used(top).await, used(inner).await),
-        ((3000, 301), (MIB, 2))
+        ((MIB + 3000, 303), (MIB, 2))
     );
     world.run::<SetQuota>(request(inner, None)).await.unwrap();
     world.recount(&root, LimitKind::Quota, inner).await;
@@ -350,7 +344,7 @@ async fn a_cache_shrinks_while_a_disk_of_its_table_is_nearly_full() {
     for number in 10..30 {
         world.put(top, &number.to_string(), MIB).await.unwrap();
     }
-    for (chain, percent, left) in [(1, 90, 20), (9, 95, 20), (1, 91, 18)] {
+    for (chain, percent, left) in [(1, 84, 20), (9, 95, 20), (1, 86, 0)] {
         world.set_disk(ChainId(chain), percent);
         world.trim().await;
         assert_eq!(world.names(top).await.len(), left);
@@ -404,13 +398,18 @@ async fn a_cache_removes_nothing_that_has_left_it_during_an_interrupted_count() 
     world.run::<SetCache>(request(top, None)).await.unwrap();
     let leave = || world.rename((top, "leaves"), (ROOT, "left"), RenameMode::Replace);
     assert_eq!(leave().await, Err(StatusCode::OtherTree));
-    let first_page = RecountRequest {
-        kind: LimitKind::Cache,
-        directory: top,
-        after: Vec::new(),
-    };
-    world.run::<Recount>(first_page).await.unwrap();
+    world
+        .run::<ContinueCount>(LimitId::cache(top))
+        .await
+        .unwrap();
     leave().await.unwrap();
+    assert_eq!(
+        world.run::<SetCache>(request(top, bytes(1))).await,
+        Err(StatusCode::InProgress)
+    );
+    world
+        .recount(&Identity::root(), LimitKind::Cache, top)
+        .await;
     world.run::<SetCache>(request(top, bytes(1))).await.unwrap();
     world.trim().await;
     assert_eq!(world.names(below).await, ["precious"]);
@@ -470,15 +469,15 @@ async fn a_file_counts_for_a_quota_until_its_last_name_there_is_gone() {
     world.link(shared, one, "shared too").await.unwrap();
     world.unlink(ROOT, "outside").await.unwrap();
     for name in ["a", "b", "beside"] {
-        assert_eq!(world.shown(one).await.used.bytes, MIB, "{name}");
+        assert_eq!(world.shown(one).await.used.bytes, MIB + 10, "{name}");
         world.unlink(one, name).await.unwrap();
         check(&*world.kv).await;
     }
-    assert_eq!(world.shown(one).await.used.bytes, 0);
+    assert_eq!(world.shown(one).await.used.bytes, 10);
     assert!(!world.get(file).await.unwrap().is_counted());
     // A link into a quota is no way around it.
     world.link(file, one, "back").await.unwrap();
-    assert_eq!(world.shown(one).await.used.bytes, MIB);
+    assert_eq!(world.shown(one).await.used.bytes, MIB + 10);
     let large = world.put(ROOT, "large", 9 * MIB).await.unwrap();
     let refused = world.link(large, one, "large").await;
     assert_eq!(refused, Err(StatusCode::QuotaExceeded));

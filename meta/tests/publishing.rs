@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use kv::KeyRange;
-use meta::store::{dentry, directory_times, inode, session, unreported};
+use meta::store::{
+    dentry, directory_times, inode,
+    session::{self, unreported},
+};
 use types::{
     id::{InodeId, SessionId},
     inode::Modified,

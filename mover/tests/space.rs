@@ -51,7 +51,7 @@ fn what_exceeds_the_limit_passes_through() {
         let bytes = content(object, 1 << 20);
         world.bucket.put(&object.to_string(), bytes, 1);
     }
-    world.add(&["--limit", "5MiB"]);
+    world.add(&["--max-bytes", "5MiB"]);
     for _ in 0..2 {
         for object in 0..20_u64 {
             let read = fs::read(world.path(&object.to_string())).unwrap();

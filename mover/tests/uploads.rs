@@ -153,7 +153,10 @@ fn a_file_that_changes_is_uploaded_again_and_foreign_objects_stay() {
     assert_eq!(get("ckpt/b/foreign").as_deref(), Some("theirs"));
     // It was finished later, so it must not appear before the one that cannot.
     assert_eq!(get("ckpt/b/last"), None);
-    let shown = world.dataset(&["uploads"]).expect_ok("uploads").stdout;
+    let shown = world
+        .dataset(&["list", "--uploads"])
+        .expect_ok("uploads")
+        .stdout;
     assert!(
         shown.contains("conflict") && shown.contains("/ckpt/b/foreign: there is another object"),
         "{shown}"
@@ -172,9 +175,14 @@ fn a_file_that_changes_is_uploaded_again_and_foreign_objects_stay() {
         .expect_error(1, &["a/log"]);
     assert_eq!(get("ckpt/a/log").as_deref(), Some("theirs"));
     world
-        .dataset(&["upload", "/ckpt", "--stop"])
+        .dataset(&["upload", "/ckpt", "--off"])
         .expect_ok("stop");
-    assert!(!world.dataset(&["uploads"]).stdout.contains("/ckpt"));
+    assert!(
+        !world
+            .dataset(&["list", "--uploads"])
+            .stdout
+            .contains("/ckpt")
+    );
 }
 
 /// The job keeps its last two checkpoints, and saves several in the time that one needs to arrive.
@@ -302,7 +310,7 @@ fn shards_are_sent_together_and_appear_in_order_and_links_are_named() {
     assert!(most >= Some(4), "{most:?}");
     assert!(
         world
-            .dataset(&["uploads"])
+            .dataset(&["list", "--uploads"])
             .stdout
             .contains("/ckpt/last: not uploaded")
     );

@@ -41,6 +41,11 @@ def admin(*words):
     return json.loads(penstock("admin", "--json", *words))
 
 
+def fileset(*words):
+    """The decoded result of `penstock fileset`."""
+    return json.loads(penstock("fileset", "--json", *words))
+
+
 def works(*words):
     """Whether a command of `penstock` succeeds."""
     return subprocess.run([PROGRAM, *map(str, words)], capture_output=True).returncode == 0

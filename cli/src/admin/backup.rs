@@ -11,19 +11,22 @@ use std::{
 use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, shutdown};
-use meta::on_chains::caches;
 use meta::{
     backup::{
         BackupError, Progress, create,
         inspect::{self, Inspected},
         restore,
     },
+    on_chains::caches,
     remote::chunks::Chunks,
 };
 use serde::Serialize;
-use types::inode::FileKind;
+use types::{inode::FileKind, rpc::meta::Loss};
 
-use crate::{cluster, cluster::ClusterArgs, out};
+use crate::{
+    cluster::{self, ClusterArgs},
+    out,
+};
 
 /// The interval at which progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,6 +133,8 @@ struct RestoreAnswer<'a> {
     #[serde(flatten)]
     backup: Answer<'a>,
     lacking: Vec<String>,
+    possibly_outdated: Vec<String>,
+    lost_in_history: Vec<String>,
     changed: u64,
     newer: u64,
 }
@@ -220,7 +225,9 @@ async fn restore_backup(
     if json {
         return out::json(&RestoreAnswer {
             backup: answer(env, &args.dir, &restored.backup),
-            lacking: texts(&restored.lacking).collect(),
+            lacking: texts(&restored.lacking, Loss::Lost).collect(),
+            possibly_outdated: texts(&restored.lacking, Loss::PossiblyOutdated).collect(),
+            lost_in_history: texts(&restored.lacking, Loss::LostInHistory).collect(),
             changed: restored.changed,
             newer: restored.newer,
         });
@@ -231,13 +238,18 @@ async fn restore_backup(
          newer than the backup, and keep their chunks",
         restored.changed, restored.newer
     ));
-    let lacking = restored.lacking.len();
+    let lacking = texts(&restored.lacking, Loss::Lost).count();
+    for state in [Loss::PossiblyOutdated, Loss::LostInHistory] {
+        texts(&restored.lacking, state)
+            .take(PROBLEMS_SHOWN_MAX)
+            .for_each(|path| super::file::lost::warn(state, &path));
+    }
     if lacking > 0 {
         out::say(&format!(
             "{lacking} files were removed or emptied after the backup, or have lost chunks. They cannot be read until you accept \
              the loss. `penstock admin file lost` lists them:"
         ));
-        for path in texts(&restored.lacking).take(PROBLEMS_SHOWN_MAX) {
+        for path in texts(&restored.lacking, Loss::Lost).take(PROBLEMS_SHOWN_MAX) {
             out::say(&format!("  {path}"));
         }
     }
@@ -254,9 +266,11 @@ async fn restore_backup(
     Ok(())
 }
 
-fn texts(paths: &[Vec<u8>]) -> impl Iterator<Item = String> {
-    let text = |path: &Vec<u8>| String::from_utf8_lossy(path).into_owned();
-    paths.iter().map(text)
+fn texts(paths: &[(Loss, Vec<u8>)], wanted: Loss) -> impl Iterator<Item = String> {
+    paths
+        .iter()
+        .filter(move |(state, _)| *state == wanted)
+        .map(|(_, path)| String::from_utf8_lossy(path).into_owned())
 }
 
 /// Shows the progress of the work. Ctrl-C stops it and lets it clean up.

@@ -22,7 +22,10 @@ use client::Client;
 use serde::Serialize;
 use types::{
     id::{ChainId, InodeId, ROOT_INODE},
-    rpc::meta::{CorrectCounter, Correction, MarkLacking, MarkLackingRequest},
+    rpc::{
+        meta::{CorrectCounter, Correction, MarkLacking, MarkLackingRequest},
+        mgmtd::GetOverview,
+    },
 };
 
 use super::file::{ask, find};
@@ -75,6 +78,7 @@ enum Kind {
     OutsideLayout,
     Orphan,
     UnknownTarget,
+    WorkFailing,
 }
 
 impl Kind {
@@ -83,6 +87,7 @@ impl Kind {
             Self::Namespace => {
                 "copy the files that matter, and restore a backup or remove the tree; please report this as a bug"
             }
+            Self::WorkFailing => "the server repeats the work, so remove the cause",
             Self::Counter => "penstock admin check --repair",
             Self::MissingChunks => {
                 "write the file again, or read zeros there: penstock admin file accept-loss PATH"
@@ -178,6 +183,16 @@ pub(super) async fn run(cluster: &Cluster, args: &CheckArgs, json: bool) -> anyh
             None => ROOT_INODE,
         };
         let mut report = confirm::check(cluster, client, top, args.data).await?;
+        for check in cluster.ask::<GetOverview>(&()).await?.checks {
+            if check.id == types::health::Kind::WorkFailing.id() {
+                report.problems.push(Problem::new(
+                    Kind::WorkFailing,
+                    None,
+                    check.text,
+                    Cure::None,
+                ));
+            }
+        }
         for problem in report.problems.iter_mut().filter(|_| args.repair) {
             problem.repaired = repair(client, problem)
                 .await
@@ -238,10 +253,18 @@ pub(super) async fn remove_orphans(
         }
         for (chain, index) in chunks {
             let indices = index.map_or(0..=u32::MAX, |index| index..=index);
-            let done = client
-                .storage
-                .remove_some_from(*chain, inode, indices)
-                .await;
+            let done = match problem.kind {
+                // It may be a sealed layer.
+                Kind::Orphan => {
+                    meta::remote::chunks::remove_on(&client.storage, *chain, inode).await
+                }
+                _ => {
+                    client
+                        .storage
+                        .remove_some_from(*chain, inode, indices)
+                        .await
+                }
+            };
             removed +=
                 done.with_context(|| format!("remove chunks of inode {inode} from chain {chain}"))?;
         }

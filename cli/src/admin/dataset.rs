@@ -161,12 +161,12 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let file = cluster::file(args)?;
     let (client, end) = match verb {
-        DatasetVerb::List => cluster::connect_viewer(env, &file).await?,
+        DatasetVerb::List { uploads: false } => cluster::connect_viewer(env, &file).await?,
         _ => cluster::connect(env, &file).await?,
     };
     let done = match verb {
         DatasetVerb::Add(args) => add(&client, args, json).await,
-        DatasetVerb::List => list(&client, json).await,
+        DatasetVerb::List { uploads: false } => list(&client, json).await,
         DatasetVerb::Show { path } => show(&client, path, json).await,
         DatasetVerb::Load { path } => users::load(&client, path, json).await,
         DatasetVerb::Evict { path } => evict(&client, path, json).await,
@@ -179,7 +179,7 @@ pub(super) async fn run(
         DatasetVerb::Upload { path, target, .. } => {
             uploads::bind(&client, path, target.as_deref(), json).await
         }
-        DatasetVerb::Uploads => uploads::list(&client, json).await,
+        DatasetVerb::List { uploads: true } => uploads::list(&client, json).await,
         DatasetVerb::Wait { path } => users::wait(&client, path, json).await,
     };
     client.end_session().await;

@@ -1,11 +1,12 @@
-//! `penstock admin file`: commands on files by path. Paths start at the root of the file system,
-//! independent of where it is mounted.
+//! `penstock admin file`: commands on files by path. Paths lie in a mount, or start at the root of
+//! the file system.
 
 mod layout;
-pub(super) mod limits;
 pub(super) mod lost;
 mod orphans;
 mod usage;
+
+use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
@@ -15,7 +16,6 @@ use types::{
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
-    limit::LimitKind,
     rpc::{
         Rpc,
         meta::{GetAttr, InodeRequest, Lookup, NameRequest, RemoveTree},
@@ -24,7 +24,13 @@ use types::{
     user::Identity,
 };
 
-use crate::{admin::file::limits::SetCacheArgs, cluster, cluster::ClusterArgs, out, units};
+use crate::{
+    cluster::{self, ClusterArgs},
+    mount_table, out, units,
+};
+
+/// More than a command has under way.
+const REQUESTS_MAX: usize = 64;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum FileVerb {
@@ -70,9 +76,11 @@ These files were removed or emptied after the backup, or their chunks were lost.
 reading fails with EIO. The paths are those at the time of the restore or check. You can remove the files,
 write them again, or accept the loss with `accept-loss`.
 
+Files that are possibly outdated, and lost versions in snapshots and the trash, are listed on standard error.
+
 Examples:
   penstock admin file lost
-  penstock admin file lost --json     [{inode, path}]")]
+  penstock admin file lost --json     [{inode, path, state}]")]
     Lost,
     /// Make files readable that lack chunks. The missing data reads as zeros.
     #[command(after_help = "\
@@ -82,35 +90,24 @@ Examples:
   penstock admin file accept-loss /datasets/a.tar /datasets/b.tar
   penstock admin file lost | xargs -d '\\n' penstock admin file accept-loss     accept all losses")]
     AcceptLoss {
-        /// The paths, starting at the root of the file system.
+        /// The paths, in a mount or from the root of the file system.
         #[arg(required = true)]
         paths: Vec<String>,
     },
     /// Show the attributes of a file or directory, and the chains that store it.
     #[command(after_help = "\
-The path starts at the root of the file system, not at the mount point: /datasets/a, not
-/mnt/data/datasets/a.
+The path lies in a mount, or starts at the root of the file system: /mnt/data/datasets/a, or /datasets/a.
 
 Examples:
   penstock admin file show /datasets/a.tar
   penstock admin file show /datasets --json")]
     Show {
-        /// The path, starting at the root of the file system.
+        /// The path, in a mount or from the root of the file system.
         path: String,
     },
     /// Set the layout of new files in a directory. New subdirectories inherit it.
     SetLayout(SetLayoutArgs),
-    /// Make a directory a cache, from which the cluster removes the files that are not used.
-    SetCache(SetCacheArgs),
-    /// List the cache directories, with their sizes, hits and misses.
-    #[command(after_help = "\
-OLDEST is the time since the last use of the file that is removed next. If it is short, the cache
-is too small. A hit is a file that was opened for reading. Only penstock.kv counts misses.
 
-Examples:
-  penstock admin file caches
-  penstock admin file caches --json     [{id, limits, used, hits, misses, removals, oldest_seconds}]")]
-    Caches,
     /// Remove a directory and everything in it in one step. This cannot be undone.
     #[command(after_help = "\
 WARNING: this CANNOT BE UNDONE. The whole tree disappears immediately, however large it is.
@@ -122,7 +119,7 @@ use them until they close them.
 Example:
   penstock admin file remove-tree /datasets/old")]
     RemoveTree {
-        /// The path, starting at the root of the file system.
+        /// The path, in a mount or from the root of the file system.
         path: String,
     },
 }
@@ -136,9 +133,9 @@ few disks.
 Examples:
   penstock admin file set-layout /datasets --chunk-size 16MiB --stripe 8
   penstock admin file set-layout /scratch --table 2
-  penstock admin file set-layout /datasets --reset")]
+  penstock admin file set-layout /datasets --off")]
 pub(crate) struct SetLayoutArgs {
-    /// The path of the directory, starting at the root of the file system.
+    /// The path of the directory, in a mount or from the root of the file system.
     pub(crate) path: String,
     /// The size of a chunk: a power of two from 64KiB to 64MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_chunk_size)]
@@ -150,7 +147,7 @@ pub(crate) struct SetLayoutArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) table: Option<u32>,
     /// Use the default layout of the metadata server.
-    #[arg(long, conflicts_with_all = ["chunk_size", "stripe", "table"], required_unless_present_any = ["chunk_size", "stripe", "table"])]
+    #[arg(long = "off", conflicts_with_all = ["chunk_size", "stripe", "table"], required_unless_present_any = ["chunk_size", "stripe", "table"])]
     pub(crate) reset: bool,
 }
 
@@ -178,8 +175,6 @@ pub(super) async fn run(
         FileVerb::AcceptLoss { paths } => lost::accept(&client, paths, json).await,
         FileVerb::Show { path } => layout::show(&client, path, json).await,
         FileVerb::SetLayout(set) => layout::set(&client, set, json).await,
-        FileVerb::SetCache(set) => limits::set_cache(&client, set, json).await,
-        FileVerb::Caches => limits::list(&client, LimitKind::Cache, json).await,
         FileVerb::RemoveTree { path } => remove_tree(&client, path, json).await,
     };
     client.end_session().await;
@@ -188,7 +183,7 @@ pub(super) async fn run(
 }
 
 /// Calls a metadata server as the superuser.
-pub(super) async fn ask<M: Rpc>(
+pub(crate) async fn ask<M: Rpc>(
     client: &Client,
     request: &M::Request,
 ) -> Result<M::Response, Status> {
@@ -196,18 +191,54 @@ pub(super) async fn ask<M: Rpc>(
 }
 
 /// The inode at a path. Does not follow symlinks.
-pub(super) async fn find(client: &Client, path: &str) -> anyhow::Result<Inode> {
+pub(crate) async fn find(client: &Client, path: &str) -> anyhow::Result<Inode> {
     if client.meta.granted().top() != ROOT_INODE {
         bail!(
             "the key in the cluster file is limited to a tree, and this command needs that of an operator; give another file with --cluster"
         );
     }
-    let request = InodeRequest { inode: ROOT_INODE };
-    let mut found = ask::<GetAttr>(client, &request).await?;
+    let from_root = below(client, ROOT_INODE, path).await;
+    let whole = std::path::absolute(path)?;
+    let Some(point) = mount_table::containing(&whole)? else {
+        return from_root;
+    };
+    let top = point
+        .metadata()
+        .with_context(|| format!("inspect the mount {}", point.display()))?;
+    let inode = InodeId(top.ino());
+    // Ids are the same in all clusters, but times are not.
+    let known = ask::<GetAttr>(client, &InodeRequest { inode }).await;
+    anyhow::ensure!(
+        known.is_ok_and(|it| it.times.atime_ns == top.atime() * 1_000_000_000 + top.atime_nsec()),
+        "{} is a mount of another cluster; give its cluster file with --cluster",
+        point.display()
+    );
+    let found = below(
+        client,
+        inode,
+        &format!("/{}", whole.strip_prefix(&point)?.display()),
+    )
+    .await;
+    match (found, from_root) {
+        (Ok(found), Ok(other)) if found.id != other.id => bail!(
+            "{path} exists in the mount {0}, and also from the root of the file system; write {0}{path} for the latter, or a relative path for the former",
+            point.display()
+        ),
+        (found, from_root) => found.or_else(|error| from_root.or(Err(error))),
+    }
+}
+
+async fn below(client: &Client, inode: InodeId, path: &str) -> anyhow::Result<Inode> {
+    let mut found = ask::<GetAttr>(client, &InodeRequest { inode }).await?;
     for name in names(path)? {
         found = lookup(client, found.id, name, path).await?;
     }
     Ok(found)
+}
+
+/// Snapshots and policies with the rights of root. Paths start at the root of the file system.
+pub(crate) fn filesets(client: &Client) -> client::Filesets {
+    files::FileSystem::new(client.clone(), REQUESTS_MAX).filesets(Identity::root())
 }
 
 pub(super) async fn lookup(
@@ -226,7 +257,7 @@ pub(super) async fn lookup(
         .is_err_and(|status| status.code == StatusCode::NotFound);
     if nowhere && parent == ROOT_INODE {
         bail!(
-            "there is no `{name}` in the root of the file system; paths do not include the directory it is mounted at"
+            "there is no `{name}` in the root of the file system; a path starts there, or lies in a mount on this machine"
         );
     }
     looked.with_context(|| format!("look `{name}` of {path} up"))

@@ -90,7 +90,7 @@ The command is refused if `penstock admin node ok-to-stop` says no. Stop the nod
 
 Examples:
   penstock admin node maintenance 3 --for 2h
-  penstock admin node maintenance 3 --end")]
+  penstock admin node maintenance 3 --off")]
     Maintenance {
         /// The node.
         node: u32,
@@ -98,7 +98,7 @@ Examples:
         #[arg(long = "for", value_name = "TIME", value_parser = parse_time, required_unless_present = "end")]
         seconds: Option<u64>,
         /// End the maintenance now.
-        #[arg(long, conflicts_with = "seconds")]
+        #[arg(long = "off", conflicts_with = "seconds")]
         end: bool,
     },
 }

@@ -9,6 +9,7 @@ use common::env::Env;
 use serde::Serialize;
 use types::{
     data_set::{DataSet, DataSetUse},
+    fileset::Transfer,
     health::{ChainCount, Check, Kind, Overview, Severity},
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
@@ -53,6 +54,8 @@ struct Report {
     checks: Vec<Check>,
     leader: Option<NodeId>,
     managers: usize,
+    /// The copies at other sites, each with the label of its fileset.
+    transfers: Vec<(String, Transfer)>,
     nodes: Vec<KindCount>,
     /// Storage nodes that can use RDMA. Clients with a card then use it.
     rdma_nodes: usize,
@@ -241,7 +244,7 @@ fn check_buckets(sets: &[(DataSet, DataSetUse)], uploads: &[Upload], now_s: u64)
                 Kind::UploadFailing,
                 &subject,
                 format!("{subject}: {problem}; {last}"),
-                "penstock admin dataset uploads",
+                "penstock admin dataset list --uploads",
             ));
         } else if upload.is_behind(now_s) {
             let text =
@@ -291,6 +294,7 @@ fn build_report(
         mut checks,
         chains,
         meta,
+        transfers,
         ..
     } = overview;
     checks.sort_by_key(|check| check.severity);
@@ -317,6 +321,7 @@ fn build_report(
     Report {
         rdma_nodes: routing.nodes.values().filter(has_rdma).count(),
         healthy: problems.is_empty(),
+        transfers,
         problems,
         checks,
         leader: managers.leader,
@@ -419,8 +424,17 @@ fn print_rest(
         let (job, line) = (progress.job, common::text::job_progress(progress));
         out::say(&format!("job {:<5} {}: {line}", job.id, job.goal));
     }
+    for (label, transfer) in &report.transfers {
+        out::say(&format!(
+            "send      {label} {}",
+            common::text::transfer(transfer)
+        ));
+    }
     out::say(&match (&report.last_backup, has_answered) {
-        (Some(last), _) => format!("backup    {} old", out::duration(last.age_seconds)),
+        (Some(last), _) => format!(
+            "backup    {} old (names and attributes only)",
+            out::duration(last.age_seconds)
+        ),
         (None, _)
             if report
                 .metadata_servers

@@ -1,13 +1,17 @@
 //! `penstock admin tree`: directories to which the keys of a team can be limited (protocol AU21).
 
+use std::path::Path;
+
 use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
 use client::Client;
 use types::{
+    fileset::Policy,
     grant::{Account, Tree},
     inode::Inode,
     rpc::meta::{
-        AttrChange, CreateTree, InodeRequest, Mkdir, MkdirRequest, SetAttr, SetAttrRequest,
+        AttrChange, CreateTree, InodeRequest, Lookup, Mkdir, MkdirRequest, NameRequest, Rmdir,
+        SetAttr, SetAttrRequest,
     },
     status::StatusCode,
 };
@@ -19,6 +23,13 @@ use crate::{cluster::Cluster, out};
 pub(crate) enum TreeVerb {
     /// Make a new or empty directory the top of a tree.
     Create(TreeCreateArgs),
+    /// List all trees.
+    List,
+    /// Remove an empty tree. `penstock admin file remove-tree` also removes one with files.
+    Remove {
+        /// Its top directory, in a mount or from the root of the file system.
+        path: String,
+    },
 }
 
 #[derive(Debug, Clone, ClapArgs)]
@@ -41,7 +52,19 @@ pub(crate) struct TreeCreateArgs {
 
 /// Runs one command.
 pub(super) async fn run(cluster: &Cluster, verb: &TreeVerb, json: bool) -> anyhow::Result<()> {
-    let TreeVerb::Create(args) = verb;
+    let args = match verb {
+        TreeVerb::Create(args) => args,
+        TreeVerb::List => {
+            return cluster
+                .with_client(async |client| list(client, json).await)
+                .await;
+        }
+        TreeVerb::Remove { path } => {
+            return cluster
+                .with_client(async |client| remove(client, path, json).await)
+                .await;
+        }
+    };
     let top = cluster
         .with_client(async |client| create(client, args).await)
         .await;
@@ -111,4 +134,53 @@ async fn create(client: &Client, args: &TreeCreateArgs) -> anyhow::Result<Inode>
         session: None,
     };
     Ok(ask::<SetAttr>(client, &request).await?)
+}
+
+async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
+    let all = super::file::filesets(client)
+        .policies(Path::new("/"), &[Policy::Tree])
+        .await?;
+    let paths = all.iter().map(|(path, _)| path.to_string_lossy());
+    if json {
+        return out::json(&Vec::from_iter(
+            paths.map(|path| serde_json::json!({"path": path})),
+        ));
+    }
+    out::table(
+        &["TREE"],
+        paths
+            .map(|it| vec![it.escape_debug().to_string()])
+            .collect(),
+    );
+    Ok(())
+}
+
+async fn remove(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {
+    let top = find(client, path).await?;
+    let Some((parent, name)) = top
+        .parent()
+        .zip(Path::new(path).file_name())
+        .filter(|_| top.is_top_of_tree())
+    else {
+        bail!("{path} is not the top of a tree; `penstock admin tree list` shows all");
+    };
+    let request = NameRequest {
+        parent,
+        name: name.as_encoded_bytes().to_vec(),
+    };
+    anyhow::ensure!(
+        ask::<Lookup>(client, &request).await?.id == top.id,
+        "{path} is a mount point; give the path from the root"
+    );
+    ask::<Rmdir>(client, &request)
+        .await
+        .with_context(|| format!("cannot remove the tree {path}"))?;
+    if json {
+        return out::json(&Tree {
+            top: top.id,
+            path: path.to_owned(),
+        });
+    }
+    out::say(&format!("removed {path}; its keys reach nothing any more"));
+    Ok(())
 }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::{Args as ClapArgs, Subcommand};
+use types::fileset::Transfer;
 
 use crate::{cluster::ClusterArgs, units};
 
@@ -89,12 +90,55 @@ pub(super) enum SnapshotVerb {
         /// The name of a snapshot of this directory or of one above it.
         snapshot: OsString,
     },
+    /// Take a snapshot, and let a command copy what has changed to another site.
+    Send(SendArgs),
 }
 
 #[derive(Debug, ClapArgs)]
 #[command(after_help = "\
-A clone can be changed like a copy, but shares all data with its source until then. It is there at
-once, whatever its size. Paths are those of a mount.
+The command runs with your rights, and gets these variables. Only its exit code 0 makes the snapshot the base of the next run.
+  PENSTOCK_SNAPSHOT   the directory of the snapshot
+  PENSTOCK_REMOVED    a file with the names that are gone, children first
+  PENSTOCK_CHANGED    a file with the names that are new or changed, parents first
+  PENSTOCK_FULL       1 if there is no base; the command then also has to find what is gone
+  PENSTOCK_BASE       the name of the snapshot that was sent last, or nothing
+  PENSTOCK_NAME       the name of the destination
+Each name begins with ./ and ends with a null byte, and that of a directory with / before that.
+
+Examples:
+  penstock snapshot send /mnt/lab offsite --expect-every 1d -- penstock-rsync host:/mnt/lab
+  penstock snapshot send /mnt/lab archive -- penstock-restic
+  penstock snapshot send /mnt/lab offsite --off")]
+pub(super) struct SendArgs {
+    /// A directory that you own.
+    pub(super) directory: PathBuf,
+    /// Your name for the destination. Use another one for each destination.
+    #[arg(value_parser = parse_destination)]
+    pub(super) name: String,
+    /// Let `penstock status` warn when the copy is twice as old as this, like 1d, or `off`.
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_off)]
+    pub(super) expect_every: Option<u64>,
+    /// Go on although there are caches or data sets below the directory, which no snapshot has.
+    #[arg(long)]
+    pub(super) allow_left_out: bool,
+    /// Forget the destination, and remove its snapshots here. The copy stays.
+    #[arg(long, conflicts_with = "command")]
+    pub(super) off: bool,
+    /// The command that copies, with its arguments.
+    #[arg(last = true, required_unless_present = "off")]
+    pub(super) command: Vec<OsString>,
+}
+
+fn parse_destination(text: &str) -> Result<String, &'static str> {
+    Transfer::is_name(text)
+        .then(|| text.to_owned())
+        .ok_or("write up to 64 letters, digits, `-` and `_`")
+}
+
+#[derive(Debug, ClapArgs)]
+#[command(after_help = "\
+A clone can be changed like a copy, but shares all data with its source until then. Its directories are filled at
+their first use. The clone of a user in a quota is always a full one. Paths are those of a mount.
 
 Examples:
   penstock clone /mnt/base /mnt/agents/17
@@ -175,15 +219,19 @@ pub(super) enum TrashVerb {
 
 #[derive(Debug, ClapArgs)]
 #[command(after_help = "\
-A fileset is a directory that can have snapshots, a trash, and a table for erasure coding. `penstock
-snapshot` and `penstock clone` make one when they need it. Paths are those of a mount.
+A fileset is a directory with policies for all that lies below it: a quota, a cache, snapshots, a trash, or a table for erasure coding.
+A path in a mount is used with your rights. Any other path starts at the root of the file system, and needs the cluster file of an operator.
 
 Examples:
+  penstock fileset set /mnt/teams/vision --max-bytes 50TiB --max-files 10000000
+  penstock fileset set /mnt/kv --cache 10TiB --max-age 7d
   penstock fileset set /mnt/home --trash 3d
   penstock fileset set /mnt/archive --table 2
   penstock fileset show /mnt/home
   penstock fileset list")]
 pub(crate) struct FilesetArgs {
+    #[command(flatten)]
+    pub(super) cluster: ClusterArgs,
     /// Print JSON.
     #[arg(long, global = true)]
     pub(super) json: bool,
@@ -193,40 +241,110 @@ pub(crate) struct FilesetArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum FilesetVerb {
-    /// Make a directory that you own a fileset, or change its trash or its table.
-    Set {
-        /// The directory.
-        directory: PathBuf,
-        /// Keep removed files for this time, like 3d, or `off`. Only root can change this.
-        #[arg(long, value_name = "TIME", value_parser = parse_trash)]
-        trash: Option<u64>,
-        /// Convert its files to this chain table in the background: a coded one, or one with
-        /// replicas to turn them back. With `off`, they stay as they are. Only root can change
-        /// this.
-        #[arg(long, value_name = "ID", value_parser = parse_table)]
-        table: Option<Table>,
-        /// Convert a file when it has been unchanged for this time [default: 1h].
-        #[arg(long, value_name = "TIME", value_parser = units::parse_time, requires = "table")]
-        after: Option<u64>,
-    },
-    /// Show the schedule, the trash, the table and the space of a fileset.
+    /// Give a directory a quota, a cache, a trash or a table. What you do not name stays as it is.
+    Set(SetArgs),
+    /// Show all policies of a directory, and its space.
     Show {
         /// Its top directory.
         directory: PathBuf,
     },
-    /// Make a fileset without snapshots and trash an ordinary directory again. Its files stay.
+    /// End the policies of a directory that has no snapshots and an empty trash. Its files stay.
     Remove {
         /// Its top directory.
         directory: PathBuf,
     },
     /// List all filesets of the cluster. This needs the cluster file of an operator, and no mount.
     List {
-        #[command(flatten)]
-        cluster: ClusterArgs,
         /// List only those with warnings.
-        #[arg(long)]
+        #[arg(long, group = "only")]
         warnings: bool,
+        /// List the quotas, and how much of each is used. Users see theirs with `df`.
+        #[arg(long, group = "only")]
+        quotas: bool,
+        /// List the caches. If OLDEST, the time since the last use of the next file to go, is
+        /// short, the cache is too small.
+        #[arg(long, group = "only")]
+        caches: bool,
     },
+}
+
+#[derive(Debug, ClapArgs)]
+#[command(after_help = "\
+A program that would exceed a quota gets the error \"Disk quota exceeded\" (EDQUOT). A file counts for all quotas above it.
+Existing files are counted while programs go on. If you interrupt that, the cluster finishes it.
+
+WARNING: the cluster REMOVES FILES from a cache. Use it only for data that can be made again. The files that were not used for the longest
+time go first: at its limit, and when one of its disks is more than 85 % full. What is open or locked stays.
+
+Quotas and caches need the cluster file of an operator.")]
+pub(super) struct SetArgs {
+    /// The directory.
+    pub(super) directory: PathBuf,
+    /// Keep removed files for this time, like 3d, or `off`. Only root can change this.
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_off)]
+    pub(super) trash: Option<u64>,
+    /// Convert its files to this chain table in the background: a coded one, or one with
+    /// replicas to turn them back. With `off`, they stay as they are. Only root can change
+    /// this.
+    #[arg(long, value_name = "ID", value_parser = parse_table)]
+    pub(super) table: Option<Table>,
+    /// Convert a file when it has been unchanged for this time [default: 1h].
+    #[arg(long, value_name = "TIME", value_parser = units::parse_time, requires = "table")]
+    pub(super) after: Option<u64>,
+
+    /// The quota for data, like 500GiB, or `off`. Holes and replicas do not count.
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    pub(super) max_bytes: Option<Limit>,
+    /// The quota for files, directories and symbolic links, or `off`.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_files)]
+    pub(super) max_files: Option<Limit>,
+    /// Make it a cache of this size, like 10TiB. With `on`, only the disks limit it. `off` ends it.
+    #[arg(long, value_name = "SIZE", value_parser = parse_cache)]
+    pub(super) cache: Option<Cache>,
+    /// How long a file of the cache stays after its last use, like 7d, or `off`.
+    #[arg(long, value_name = "TIME", value_parser = parse_age)]
+    pub(super) max_age: Option<Limit>,
+    /// Let the cache remove the files that are there now. With `--cache off`, an outer cache gets
+    /// them.
+    #[arg(long, requires = "cache")]
+    pub(super) include_existing: bool,
+}
+
+/// A limit, or `None` for `off`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limit(pub(super) Option<u64>);
+
+fn parse_limit(text: &str, number: Option<u64>, example: &str) -> Result<Limit, String> {
+    (number.is_some() || text == "off")
+        .then_some(Limit(number))
+        .ok_or_else(|| format!("write {example}, or `off`"))
+}
+
+fn parse_bytes(text: &str) -> Result<Limit, String> {
+    parse_limit(text, units::size(text), "a size like 500GiB")
+}
+
+fn parse_files(text: &str) -> Result<Limit, String> {
+    parse_limit(text, text.parse().ok(), "a number like 1000000")
+}
+
+fn parse_age(text: &str) -> Result<Limit, String> {
+    parse_limit(text, units::seconds(text), "a time like 30min, 12h or 7d")
+}
+
+/// The value of `--cache`.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Cache {
+    Off,
+    On(Limit),
+}
+
+fn parse_cache(text: &str) -> Result<Cache, String> {
+    match text {
+        "off" => Ok(Cache::Off),
+        "on" => Ok(Cache::On(Limit(None))),
+        _ => parse_limit(text, units::size(text), "a size like 10TiB, `on`").map(Cache::On),
+    }
 }
 
 /// `None` for `off`.
@@ -243,7 +361,7 @@ fn parse_table(text: &str) -> Result<Table, &'static str> {
     }
 }
 
-fn parse_trash(text: &str) -> Result<u64, String> {
+fn parse_time_or_off(text: &str) -> Result<u64, String> {
     match text {
         "off" => Ok(0),
         time => units::parse_time(time),

@@ -17,8 +17,8 @@ use types::{
 
 use super::{
     args::{SnapshotArgs, SnapshotVerb},
-    change_settings, connect, failed, report, resolve, shown, unless_interrupted, with_path,
-    with_progress,
+    change_settings, connect, failed, report, resolve, shown, unless_interrupted, waiting,
+    warn_of_left_out, with_path, with_progress,
 };
 use crate::out;
 
@@ -62,17 +62,18 @@ pub(crate) async fn run(
                 daily,
                 weekly,
             });
+            let (filesets, top) = (connect(env), resolve(directory)?);
             change_settings(
                 env,
-                directory,
+                &filesets,
+                &top,
                 FilesetChange {
                     schedule,
-                    ..FilesetChange::default()
+                    trash_seconds: None,
                 },
-                None,
-                *json,
             )
-            .await
+            .await?;
+            super::print(&filesets, &top, *json).await
         }
         SnapshotVerb::Diff {
             directory,
@@ -87,6 +88,7 @@ pub(crate) async fn run(
             };
             diff(env, &resolve(directory)?, from, to.as_deref(), format).await
         }
+        SnapshotVerb::Send(args) => super::send::run(env, args, *json).await,
         SnapshotVerb::Restore { path, snapshot } => {
             restore(env, &resolve_restored(path, snapshot)?, snapshot, *json).await
         }
@@ -113,13 +115,14 @@ async fn create(env: &Env, top: &Path, name: Option<&OsStr>, is_json: bool) -> a
     let time = date(env.wall().0).replace(" UTC", "Z").replace(' ', "T");
     let (filesets, name) = (connect(env), name.map_or(time.as_bytes(), OsStr::as_bytes));
     let taken = with_progress(env, filesets.create_snapshot(top, name), || {
-        WAITING.to_owned()
+        waiting(&filesets)
     })
     .await;
     let taken = taken.map_err(failed(
         &format!("take the snapshot `{}` of", shown(name)),
         top,
     ))?;
+    warn_of_left_out(&filesets, top).await?;
     report(
         is_json,
         &value(top, &taken),
@@ -145,6 +148,11 @@ async fn list(env: &Env, top: &Path, is_json: bool) -> anyhow::Result<()> {
         .map_err(failed("list the snapshots of", top))?;
     if is_json {
         return out::json(&Vec::from_iter(all.iter().map(|it| value(top, it))));
+    }
+    if let Some(count @ 1..) = info.as_ref().map(|it| it.open_snapshots) {
+        out::say(&format!(
+            "{count} removed snapshots keep their space until programs have closed their files"
+        ));
     }
     let Some(info) = info.filter(|_| !all.is_empty()) else {
         out::say(&format!("{} has no snapshots", top.display()));
@@ -255,7 +263,7 @@ async fn restore(env: &Env, path: &Path, snapshot: &OsStr, is_json: bool) -> any
     let text = |path: &Path| shown(path.as_os_str().as_bytes());
     for top in &done.without_settings {
         out::warn(&format!(
-            "{} was a fileset or a tree, and is an ordinary directory now",
+            "{} is back without the quotas, trees, caches and other policies that were at or below it",
             text(top)
         ));
     }

@@ -8,9 +8,10 @@ use futures::{StreamExt as _, stream};
 use types::{
     id::{InodeId, SessionId},
     limit::LimitedDirectory,
-    rpc::meta::{GetQuota, InodeRequest, Reserve, ReserveRequest, Unreserve},
+    rpc::meta::{GetQuota, InodeRequest, Reserve, ReserveRequest, Reserved, Unreserve},
     status::{Status, StatusCode},
     user::Identity,
+    version::TruncateVersion,
 };
 
 use crate::{
@@ -102,6 +103,28 @@ impl Quotas {
         self.ctx.closings.until_ended(inode).await;
         if let Some(file) = self.ctx.files.get(inode) {
             self.give_back_spare(&file).await;
+        }
+    }
+
+    /// Notes the directory of a create, and the bytes that it has reserved (protocol CC5).
+    pub(crate) fn created(
+        &self,
+        handle: &FileHandle,
+        directory: InodeId,
+        session: Option<SessionId>,
+        bytes: u64,
+    ) {
+        handle.allowance.lock().directory = Some(directory);
+        if let Some(session) = session.filter(|_| bytes > 0) {
+            let mut state = handle.file.reservation.state.lock();
+            state.reserved.get_or_insert((
+                session,
+                Reserved {
+                    bytes,
+                    truncate_version: TruncateVersion(0),
+                },
+            ));
+            state.grown = Some(self.ctx.env().now());
         }
     }
 

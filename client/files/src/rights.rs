@@ -180,6 +180,18 @@ impl Rights {
         let mut open = Vec::new();
         for fact in changes {
             match fact {
+                // The server asks again and again, and stores no session.
+                Fact::File(top) if top.snapshot_top().is_some() => open.extend(
+                    self.ctx
+                        .files
+                        .has_open_in(*top)
+                        .then(|| (*top, Some(self.ctx.new_session()))),
+                ),
+                Fact::Inodes(_) if fact.snapshot_top().is_some() => open.extend(
+                    fact.snapshot_top()
+                        .filter(|top| self.ctx.files.has_open_in(*top))
+                        .map(|top| (top, None)),
+                ),
                 Fact::File(inode) => {
                     // First, so that a program that opens the file from now on asks the server.
                     self.end_write_lease(*inode);

@@ -48,13 +48,7 @@ impl Filesets {
                 entry.new.or(entry.old) == Some(FileKind::Directory),
             );
         };
-        match self.compare(top, &start, from, to, report).await?.first() {
-            None => Ok(()),
-            Some(denied) => {
-                let message = format!("{}: {UNLISTED}", top.join(joined(denied)).display());
-                Err(Status::new(StatusCode::AccessDenied, message))
-            }
-        }
+        check_listed(top, &self.compare(top, &start, from, to, report).await?)
     }
 
     /// Calls `found` for each difference at or below `start`. Returns the directories that were
@@ -106,4 +100,14 @@ impl Filesets {
             asked.rev().for_each(|at| pages.left.push_front(at));
         }
     }
+}
+
+/// Fails if a comparison has left out a directory.
+pub(super) fn check_listed(top: &Path, denied: &[Names]) -> Result<(), Status> {
+    denied.first().map_or(Ok(()), |it| {
+        Err(Status::new(
+            StatusCode::AccessDenied,
+            format!("{}: {UNLISTED}", top.join(joined(it)).display()),
+        ))
+    })
 }

@@ -43,7 +43,7 @@ pub struct SnapshotRestored {
     pub before: SnapshotInfo,
     /// The paths that were not restored, and why.
     pub refused: BTreeMap<PathBuf, Status>,
-    /// The directories that were filesets or trees, and have come back as ordinary ones.
+    /// The directories that have come back without the policies that were at or below them.
     pub without_settings: Vec<PathBuf>,
 }
 
@@ -133,7 +133,7 @@ impl Restore<'_> {
             if entry.is_written {
                 self.until_closed(names).await?;
             }
-            if entry.is_top && entry.old != DIRECTORY {
+            if entry.has_policies && entry.old != DIRECTORY {
                 self.done.without_settings.push(self.path(names));
             }
         }

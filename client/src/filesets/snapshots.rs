@@ -35,8 +35,16 @@ impl Filesets {
     /// `Exists`, `NotPermitted`, `QuotaExceeded`; `ChainAway` when a chain of a file that is being
     /// written does not serve.
     pub async fn create_snapshot(&self, top: &Path, name: &[u8]) -> Result<SnapshotInfo, Status> {
-        self.provide(top).await?;
-        self.ask::<CreateSnapshot>(top, &name.to_vec()).await
+        loop {
+            self.provide(top).await?;
+            match self.ask::<CreateSnapshot>(top, &name.to_vec()).await {
+                // A rename has ended the fileset, which had no snapshot yet.
+                Err(status)
+                    if status.code == StatusCode::InvalidArgument
+                        && self.get(top).await?.is_none() => {}
+                taken => return taken,
+            }
+        }
     }
 
     async fn provide(&self, top: &Path) -> Result<(), Status> {
@@ -163,7 +171,15 @@ impl Filesets {
         };
         while !state.is_done {
             progress(state.names);
-            state = self.ask::<ContinueClone>(parent, &state.id).await?;
+            let next = self.ask::<ContinueClone>(parent, &(state.id, false)).await;
+            if next.is_err() {
+                // Otherwise it would fill its quota until a server gives it up.
+                let _is_removed = self
+                    .ask::<ContinueClone>(parent, &(state.id, true))
+                    .await
+                    .is_ok();
+            }
+            state = next?;
         }
         Ok(())
     }

@@ -9,7 +9,9 @@ use crate::{abi, device::Device};
 /// An inode under a name, and how long the kernel may use what it knows of it.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry {
-    /// The attributes. Their `ino` becomes the number of the inode in later requests.
+    /// The number of the inode in later requests.
+    pub node: u64,
+    /// The attributes. Programs see their `ino`.
     pub attributes: abi::fuse_attr,
     /// The kernel takes an inode with a known number for a new one if this differs.
     pub generation: u64,
@@ -22,7 +24,7 @@ pub struct Entry {
 impl From<&Entry> for abi::fuse_entry_out {
     fn from(entry: &Entry) -> Self {
         Self {
-            nodeid: entry.attributes.ino,
+            nodeid: entry.node,
             generation: entry.generation,
             entry_valid: entry.named.as_secs(),
             attr_valid: entry.valid.as_secs(),

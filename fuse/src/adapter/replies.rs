@@ -81,7 +81,7 @@ pub(super) fn names(listed: Result<Listing, Status>, size: u32, reply: Reply) {
     let mut entries = Entries::new(size);
     for entry in listing.entries {
         let mode = attr::file_type(entry.kind);
-        if !entries.add(&entry.name, entry.inode.0, mode, entry.next) {
+        if !entries.add(&entry.name, entry.number, mode, entry.next) {
             break;
         }
     }
@@ -107,6 +107,7 @@ pub(super) fn attributes(
         let about = entry.attributes.as_ref().map(|inode| {
             let valid = core.validity(inode.id, since);
             Entry {
+                node: inode.id.0,
                 attributes: attr::of(inode),
                 generation: inode.generation(),
                 valid,
@@ -115,13 +116,8 @@ pub(super) fn attributes(
             }
         });
         let mode = attr::file_type(entry.kind);
-        if !entries.add_with_attributes(
-            &entry.name,
-            entry.inode.0,
-            mode,
-            about.as_ref(),
-            entry.next,
-        ) {
+        if !entries.add_with_attributes(&entry.name, entry.number, mode, about.as_ref(), entry.next)
+        {
             break;
         }
         // The kernel counts every entry except `.` and `..` as a lookup.

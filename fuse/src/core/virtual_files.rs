@@ -248,6 +248,7 @@ impl Core {
             Some(DirEntry {
                 name,
                 inode: id,
+                number: id.0,
                 kind: match &known {
                     Some(known) => known.kind(),
                     // The parent of the virtual directory.

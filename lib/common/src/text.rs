@@ -83,6 +83,16 @@ pub fn job_progress(progress: &JobProgress) -> String {
     }
 }
 
+/// Where a fileset is sent, and from when that copy is.
+pub fn transfer(transfer: &types::fileset::Transfer) -> String {
+    let state = if transfer.base.is_some() {
+        "complete as of"
+    } else {
+        "not complete since"
+    };
+    format!("to {}: {state} {}", transfer.name, date(transfer.since_ns))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -231,6 +231,8 @@ pub struct Overview {
     pub jobs: Vec<JobProgress>,
     /// What the metadata servers have reported last.
     pub meta: Vec<(crate::id::NodeId, crate::report::MetaState)>,
+    /// The copies at other sites, each with the label of its fileset.
+    pub transfers: Vec<(String, crate::fileset::Transfer)>,
 }
 
 #[cfg(test)]

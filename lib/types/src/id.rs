@@ -132,6 +132,25 @@ impl InodeId {
     pub fn is_cached(self) -> bool {
         self.0 / Self::CACHED == 1
     }
+
+    /// An id in a snapshot is a slot times this number, plus the id of the source (protocol HI5).
+    pub const SLOT: u64 = 1 << 46;
+
+    /// The slots of snapshots. No other inode has an id in them, and no chunk is stored under one.
+    pub const SLOTS: std::ops::Range<u64> = 1 << 10..1 << 17;
+
+    /// For an id in a snapshot: that of the snapshot's top directory.
+    pub fn snapshot_top(self) -> Option<Self> {
+        let slot = self.0 / Self::SLOT;
+        Self::SLOTS
+            .contains(&slot)
+            .then_some(Self(slot * Self::SLOT))
+    }
+
+    /// For an id below the top of a snapshot: the inode that it shows.
+    pub fn source(self) -> Option<Self> {
+        Some(Self(self.0 - self.snapshot_top()?.0)).filter(|it| it.0 > 0)
+    }
 }
 
 /// The root directory.

@@ -418,6 +418,7 @@ fn backup_messages() {
     on_the_wire(
         &storage::MeasureFilesReply {
             files: vec![storage::HeldOfFile {
+                is_sealed: true,
                 inode: InodeId(300),
                 bytes: 1500,
                 last: storage::LastChunk { index, length },
@@ -427,16 +428,16 @@ fn backup_messages() {
                 index: 3,
             }),
         },
-        "01ac02dc0b020501ac0203",
+        "01ac02dc0b02050101ac0203",
     );
     let after = Some(InodeId(7));
     on_the_wire(&meta::ListLackingRequest { after }, "0107");
     on_the_wire(
         &meta::LackingReply {
-            files: vec![(InodeId(7), b"/a".to_vec())],
+            files: vec![(InodeId(7), meta::Loss::Lost, b"/a".to_vec())],
             more: false,
         },
-        "0107022f6100",
+        "010700022f6100",
     );
     on_the_wire(
         &meta::UnlinkRequest {

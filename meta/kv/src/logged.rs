@@ -238,12 +238,6 @@ impl LoggedKv {
         *short = (*short).max(Some(until));
     }
 
-    fn is_short(&self) -> bool {
-        self.short_until
-            .lock()
-            .is_some_and(|until| self.env.now() < until)
-    }
-
     fn served(&self) -> Option<Arc<dyn AnyServed>> {
         self.served.lock().clone()
     }
@@ -273,6 +267,12 @@ impl Kv for LoggedKv {
         let served = self.served().ok_or(KvError::Closed)?;
         let frozen = served.store().freeze()?;
         served.check_valid().map(|()| frozen)
+    }
+
+    fn is_short(&self) -> bool {
+        self.short_until
+            .lock()
+            .is_some_and(|until| self.env.now() < until)
     }
 
     fn is_full(&self) -> bool {

@@ -172,6 +172,11 @@ pub trait Kv: Send + Sync + fmt::Debug + 'static {
     fn is_full(&self) -> bool {
         false
     }
+
+    /// Whether the store has space only for changes that free some (protocol NL7).
+    fn is_short(&self) -> bool {
+        false
+    }
 }
 
 /// A version of a store. While it is in use, the store keeps data that was overwritten or removed

@@ -46,6 +46,7 @@ use crate::{
     service::Namespace,
     store::{
         self,
+        filesets::references,
         garbage::{Entry, Garbage, SHARDS},
     },
 };
@@ -87,9 +88,6 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Pauses above one second are extended to the next multiple of this, so that one round retries
 /// many entries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A replaced layer waits this long at most for a backup that does not need it.
-const BACKUP_WAIT_MAX: Duration = Duration::from_secs(48 * 3600);
 
 /// When the collector runs.
 #[derive(Clone, Copy, Debug)]
@@ -161,19 +159,6 @@ struct Round {
     failed: BTreeMap<Entry, Failed>,
     /// The shard that the next round starts with.
     next_shard: u8,
-    /// When the newest backup was taken. It is read with the first entry that needs it.
-    backup_ns: Option<Option<u64>>,
-}
-
-impl Round {
-    /// Whether the newest backup may need a layer that a merge has replaced (protocol RW5).
-    fn awaits_backup(&self, entry: Entry, now_ns: u64) -> bool {
-        let is_needed = self
-            .backup_ns
-            .flatten()
-            .is_some_and(|backup_ns| backup_ns <= entry.queued_ns);
-        is_needed && Duration::from_nanos(now_ns.saturating_sub(entry.queued_ns)) < BACKUP_WAIT_MAX
-    }
 }
 
 impl Collector {
@@ -316,15 +301,13 @@ impl Collector {
                             continue;
                         }
                     };
-                    if entry.garbage == Garbage::Replaced && round.backup_ns.is_none() {
-                        round.backup_ns = Some(store::server::last_backup::load(&mut *txn).await?);
-                    }
+
                     if !self.is_due(round, known, entry) {
                         continue;
                     }
                     let due = &mut round.due;
                     match entry.garbage {
-                        Garbage::Remove | Garbage::Layer | Garbage::Replaced => {
+                        Garbage::Remove | Garbage::Layer => {
                             match store::garbage::layout_of(entry, value) {
                                 Ok(layout) => due.files.push(Removed {
                                     entry,
@@ -356,11 +339,7 @@ impl Collector {
         round.seen += 1;
         let env = &self.namespace.env;
         let grace = match entry.garbage {
-            Garbage::Replaced if round.awaits_backup(entry, env.wall().0) => {
-                round.seen -= 1;
-                return false;
-            }
-            Garbage::Remove | Garbage::Layer | Garbage::Replaced => self.timing.grace,
+            Garbage::Remove | Garbage::Layer => self.timing.grace,
             Garbage::Tree => Duration::ZERO,
             Garbage::Truncate => TRUNCATE_GRACE,
         };
@@ -480,9 +459,14 @@ async fn finish_truncate(
 async fn remove_tree(namespace: &Namespace, entry: Entry) -> EntryResult {
     let done = empty_tree(namespace, entry).await;
     let work = format!("emptying the removed directory {}", entry.inode);
+    let path = if done.is_err() {
+        namespace.path_of(entry.inode).await
+    } else {
+        None
+    };
     namespace
         .failures
-        .note(work, done.as_ref().err(), namespace.env.now());
+        .note(work, path, done.as_ref().err(), namespace.env.now());
     (entry, done.map(|()| 0))
 }
 
@@ -583,12 +567,20 @@ fn chain_unavailable(chain: ChainId) -> Status {
     Status::new(StatusCode::Unreachable, why)
 }
 
-/// Removes entries from the queue.
+/// Removes entries from the queue. What a removed layer has replaced goes too (protocol HI8).
 async fn clear_entries(namespace: &Namespace, entries: &[Entry]) -> Result<(), MetaError> {
     let env = &namespace.env;
     let kv: &dyn Kv = &namespace.kv;
     transact(env, kv, env.now() + TRANSACTION_TIME, |txn| {
         Box::pin(async move {
+            let layers = Vec::from_iter(entries.iter().filter(|it| it.garbage == Garbage::Layer));
+            kv::rehearse(txn, &layers, |txn, it| {
+                Box::pin(references::release_replaced(txn, it.inode, it.queued_ns))
+            })
+            .await;
+            for it in layers {
+                references::release_replaced(txn, it.inode, it.queued_ns).await?;
+            }
             for entry in entries {
                 store::garbage::clear(txn, *entry);
             }

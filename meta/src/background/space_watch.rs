@@ -1,20 +1,36 @@
-//! Periodically tells the chain picker how full the disks are.
+//! Periodically tells the chain picker how full the disks are, and shortens the trash on full ones.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use common::worker::{Next, Worker};
+use common::{
+    env::Instant,
+    worker::{Next, Worker},
+};
+use types::id::ChainTableId;
 
-use crate::service::Namespace;
+use crate::{
+    error::MetaError,
+    rules::free_space::TableSpace,
+    service::{Namespace, duty},
+};
 
 /// How often the manager is asked. Storage nodes report the space of their disks to it every few
 /// seconds.
 const EVERY: Duration = Duration::from_secs(10);
+/// The trash shrinks when a disk has been above this percentage for this long (protocol HI7).
+const TRASH_LIMIT: (u64, Duration) = (90, Duration::from_secs(60));
 
 /// The background worker.
 #[derive(Debug)]
 pub struct SpaceWatch {
     namespace: Arc<Namespace>,
     short_of_space: usize,
+    /// Since when each table has had such a disk, and its trash was not shortened.
+    full_since: BTreeMap<ChainTableId, Instant>,
 }
 
 impl SpaceWatch {
@@ -23,7 +39,31 @@ impl SpaceWatch {
         Self {
             namespace,
             short_of_space: 0,
+            full_since: BTreeMap::new(),
         }
+    }
+
+    async fn look(&mut self) -> Result<(), MetaError> {
+        let namespace = &*self.namespace;
+        let space = namespace.cluster.space(namespace.env.now() + EVERY).await?;
+        let (map, now) = (namespace.cluster.routing(), namespace.env.now());
+        self.short_of_space = namespace.picker.note_space(&map, &space);
+        for table in BTreeSet::from_iter(map.tables.values().map(|it| it.id)) {
+            let disks = TableSpace::of(&map, table, &space);
+            let since = self.full_since.remove(&table).unwrap_or(now);
+            match disks.excess(TRASH_LIMIT.0) {
+                0 => {}
+                excess
+                    if since + TRASH_LIMIT.1 <= now && namespace.is_in_charge(duty::FILESETS) =>
+                {
+                    namespace
+                        .shorten_trash(table, excess, disks.hundredth())
+                        .await?
+                }
+                _ => _ = self.full_since.insert(table, since),
+            }
+        }
+        Ok(())
     }
 }
 
@@ -33,13 +73,9 @@ impl Worker for SpaceWatch {
     }
 
     async fn step(&mut self) -> Next {
-        let deadline = self.namespace.env.now() + EVERY;
-        match self.namespace.look_at_space(deadline).await {
-            Ok(count) => self.short_of_space = count,
-            // The last known values are still better than none.
-            Err(error) => {
-                tracing::debug!(%error, "cannot ask the manager for the space of the disks now, will retry")
-            }
+        // The last known values are still better than none.
+        if let Err(error) = self.look().await {
+            tracing::debug!(%error, "cannot look after the space of the disks now, will retry");
         }
         Next::Wait(EVERY)
     }

@@ -9,13 +9,20 @@ use types::{
     dentry::Dentry,
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode, InodeData, InodeFlags},
-    limit::{Amount, LimitId, LimitKind},
+    limit::{Amount, LimitId},
     rpc::meta::Correction,
     version::TruncateVersion,
 };
 
-use super::references::{NamedLayer, References};
-use crate::store::{garbage::Garbage, limit, limit::LimitMember, record, record::Record};
+use super::{
+    policies::Policies,
+    references::{NamedLayer, References},
+};
+use crate::store::{
+    garbage::Garbage,
+    limit::{self, LimitMember},
+    record::{self, Record},
+};
 
 /// The most problems that are described. Further ones are only counted.
 const DESCRIBED_MAX: usize = 100;
@@ -62,6 +69,7 @@ pub struct Inodes {
     /// The directories of data sets. They have no name until the bucket has been listed.
     data_sets: BTreeSet<InodeId>,
     references: References,
+    policies: Policies,
     counted: u64,
     /// For each quota and cache: what its counters say, and the sum over its members.
     used: BTreeMap<LimitId, [Amount; 2]>,
@@ -202,7 +210,10 @@ impl Inodes {
 
     /// Reads a record in the first pass.
     pub fn read(&mut self, key: &[u8], value: &[u8]) {
-        match record::read(key, value).inspect(|record| self.references.read(record)) {
+        match record::read(key, value).inspect(|record| {
+            self.references.read(record);
+            self.policies.read(record);
+        }) {
             Ok(Record::Inode(inode)) => self.all.push(Known::of(&inode)),
             Ok(Record::Session(session)) => {
                 self.sessions.insert(session.inode);
@@ -236,10 +247,7 @@ impl Inodes {
     }
 
     fn read_member(&mut self, inode: InodeId, member: &LimitMember) {
-        for id in LimitKind::ALL
-            .into_iter()
-            .filter_map(|kind| member.tops.get(kind))
-        {
+        for id in member.ids() {
             let [_, found] = self.used.entry(id).or_default();
             *found = found.plus(member.amount(id.kind));
         }
@@ -251,7 +259,10 @@ impl Inodes {
             record == MemberRecord::Expected
                 && (known.kind != FileKind::File || has_data)
                 && member.cached <= member.data
-                && member.names_outside < known.nlink.max(1)
+                && member
+                    .quotas
+                    .iter()
+                    .all(|it| it.names_outside < known.nlink.max(1))
         });
         let describe =
             || format!("a quota or cache counts inode {inode}, which does not exist or differs");
@@ -260,11 +271,21 @@ impl Inodes {
 
     fn check_references(&mut self) {
         let is_removed = |layer| {
-            [Garbage::Remove, Garbage::Layer, Garbage::Replaced]
+            [Garbage::Remove, Garbage::Layer]
                 .iter()
                 .any(|kind| self.garbage.contains(&(layer, *kind)))
         };
-        for (inode, text) in self.references.problems(is_removed) {
+        let parent = |id| {
+            self.find(id)
+                .filter(|it| it.nlink > 0 && id != ROOT_INODE)
+                .map(|it| InodeId(it.size))
+        };
+        for (inode, text) in [
+            self.references.problems(is_removed),
+            self.policies.problems(parent),
+        ]
+        .concat()
+        {
             self.problems.add(Subject::Inode(inode), || text);
         }
     }
@@ -330,7 +351,7 @@ impl Names {
                 Ok(Record::Extra(id)) => (id, "an extended attribute", |known| {
                     known.flags.contains(InodeFlags::HAS_EXTRAS)
                 }),
-                Ok(Record::Lock(id)) => (id, "a lock", |known| {
+                Ok(Record::Lock(id)) if id.source().is_none() => (id, "a lock", |known| {
                     known.flags.contains(InodeFlags::HAS_LOCKS)
                 }),
                 Ok(Record::Unreported(id)) => (id, "a length to be asked for", |known| {
@@ -340,20 +361,7 @@ impl Names {
                     known.kind == FileKind::File
                 }),
                 // The first pass has read these records, and has reported damaged ones.
-                Ok(
-                    Record::Inode(_)
-                    | Record::Garbage(_)
-                    | Record::DataSet(_)
-                    | Record::Count(_)
-                    | Record::Used(..)
-                    | Record::Kept(..)
-                    | Record::LayerReference(..)
-                    | Record::SnapshotReference(..)
-                    | Record::Snapshot(_)
-                    | Record::Cloning(_)
-                    | Record::Other,
-                )
-                | Err(_) => return,
+                Ok(_) | Err(_) => return,
             };
         let holds = inodes.find(id).is_some_and(can_have_it);
         let describe =
@@ -387,6 +395,19 @@ impl Names {
             });
         };
         known.names += 1;
+        let is_left_out = known.is_in_data_set || known.flags.contains(InodeFlags::IN_SNAPSHOT);
+        if let Some(id) = inodes
+            .policies
+            .missing(directory, known.id)
+            .filter(|_| !is_left_out)
+        {
+            problems.add(subject, || {
+                format!(
+                    "{} is not in fileset {id}, so its snapshots lack it",
+                    shown()
+                )
+            });
+        }
         problems.expect(known.kind == dentry.kind, subject, || {
             format!(
                 "{} refers to an inode of another kind than it states",
@@ -421,6 +442,7 @@ impl Names {
                     FileKind::Directory => {
                         garbage.contains(&(id, Garbage::Tree))
                             || data_sets.contains(&id)
+                            || id.snapshot_top().is_some()
                             || references.cloning.contains(&id)
                     }
                     FileKind::File => sessions.contains(&id),

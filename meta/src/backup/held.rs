@@ -112,6 +112,7 @@ fn add_up(one: HeldOfFile, other: HeldOfFile) -> HeldOfFile {
     };
     HeldOfFile {
         inode: one.inode,
+        is_sealed: one.is_sealed || other.is_sealed,
         bytes: one.bytes + other.bytes,
         last,
     }

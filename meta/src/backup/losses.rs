@@ -11,7 +11,7 @@
 //! file was truncated. The number of bytes that the chains held at the time of the backup is the
 //! length of the file, except for files with holes, which the backup lists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use types::{id::InodeId, inode::FileKind, rpc::storage::HeldOfFile, status::Status};
@@ -46,6 +46,10 @@ pub struct Changes {
     pub files: BTreeMap<InodeId, Change>,
     /// The number of files that were created after the backup. Their chunks stay on the chains.
     pub newer: u64,
+    /// The files whose top layer was sealed since, so that later writes have gone elsewhere.
+    pub outdated: BTreeSet<InodeId>,
+    /// The layers that lack chunks.
+    pub lost_layers: BTreeSet<InodeId>,
 }
 
 /// Compares all files of a backup with what the chains hold. If `holes` is `None`, any file may
@@ -69,6 +73,9 @@ pub fn compare<'a>(
                 .extend(change.map(|change| (known.id, change)));
         };
         while let Some(found) = held.next().await? {
+            changes
+                .outdated
+                .extend(found.is_sealed.then_some(found.inode));
             while let Some(known) = files.next_if(|it| it.id < found.inode) {
                 compare(known, None);
             }
@@ -82,12 +89,18 @@ pub fn compare<'a>(
         }
         files.for_each(|known| compare(known, None));
         judge_layers(checked, holes, &layers, &mut changes);
+        let mut tops = BTreeSet::new();
+        for (id, layer) in &checked.layers {
+            if changes.outdated.remove(id) && layer.is_top {
+                tops.extend(&layer.files);
+            }
+        }
+        changes.outdated.append(&mut tops);
         Ok(changes)
     })
 }
 
-/// A frozen layer has all of its chunks or is being removed. A top can also have grown. In
-/// snapshots, the chains report a removed layer.
+/// A frozen layer has all of its chunks or is being removed. A top can also have grown.
 fn judge_layers(
     checked: &Checked,
     holes: Option<&Holes>,
@@ -108,6 +121,8 @@ fn judge_layers(
                 before
             },
         );
+        let is_lost = found.map_or(0, |it| it.bytes) < before;
+        changes.lost_layers.extend(is_lost.then_some(*id));
         for known in layer
             .files
             .iter()
@@ -117,7 +132,7 @@ fn judge_layers(
             let length = found.map_or(0, |it| {
                 u64::from(it.last.index) * u64::from(known.chunk_size()) + u64::from(it.last.length)
             });
-            if found.map_or(0, |it| it.bytes) < before {
+            if is_lost {
                 changes.files.insert(known.id, Change::Lacks { held: 0 });
             } else if layer.is_top && length > known.length() {
                 let held = known.data() + length - known.length();

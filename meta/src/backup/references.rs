@@ -96,9 +96,11 @@ impl References {
                 .get(layer)
                 .is_some_and(|it| it.holders.contains(holder))
         };
-        for (layer, holder) in self.to_layers.iter().filter(|(layer, holder)| {
-            !is_named(layer, holder) && *holder != ReferenceHolder::merge(holder.inode)
-        }) {
+        for (layer, holder) in self
+            .to_layers
+            .iter()
+            .filter(|(layer, holder)| !is_named(layer, holder) && holder.is_record())
+        {
             found.push((
                 holder.inode,
                 format!(

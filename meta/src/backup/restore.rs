@@ -13,7 +13,7 @@ use kv::{
     Kv,
     embedded::{EmbeddedConfig, EmbeddedKv, SyncPolicy},
 };
-use types::{chain::ChainTable, routing::RoutingInfo, status::Status};
+use types::{chain::ChainTable, routing::RoutingInfo, rpc::meta::Loss, status::Status};
 
 use super::{
     BackupError, Progress, Unfinished,
@@ -40,9 +40,8 @@ const SYNC_DELAY: Duration = Duration::from_secs(10);
 pub struct Restored {
     /// The backup.
     pub backup: Inspected,
-    /// The paths of the files that lack chunks. They cannot be read until an operator accepts the
-    /// loss.
-    pub lacking: Vec<Vec<u8>>,
+    /// The paths of the files that lack chunks or are possibly outdated.
+    pub lacking: Vec<(Loss, Vec<u8>)>,
     /// The number of files with another length than in the backup, because they were written or
     /// truncated since.
     pub changed: u64,

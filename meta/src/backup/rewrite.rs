@@ -1,21 +1,22 @@
 //! Adapts the records of a backup to the present chunks of the files.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kv::Transaction;
 use types::{
+    codec,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
+    rpc::meta::Loss,
 };
 
 use super::{
     losses::{Change, Changes},
     paths::Paths,
 };
-use crate::store::filesets::references::ReferenceHolder;
 use crate::store::{
     self,
+    filesets::{past::Saved, references::ReferenceHolder},
     garbage::Garbage,
     record::{self, Record},
 };
@@ -24,10 +25,12 @@ use crate::store::{
 #[derive(Debug)]
 pub(super) struct Rewriter {
     changes: BTreeMap<InodeId, Change>,
+    outdated: BTreeSet<InodeId>,
+    lost_layers: BTreeSet<InodeId>,
     /// The references that files do not need any more. Their keys follow those of the inodes.
     cut_off: BTreeSet<(InodeId, ReferenceHolder)>,
     paths: Paths,
-    lacking: Vec<Vec<u8>>,
+    lacking: Vec<(Loss, Vec<u8>)>,
     changed: u64,
     taken_ns: u64,
 }
@@ -36,6 +39,8 @@ impl Rewriter {
     pub(super) fn new(changes: Changes, taken_ns: u64) -> Self {
         Self {
             changes: changes.files,
+            outdated: changes.outdated,
+            lost_layers: changes.lost_layers,
             cut_off: BTreeSet::new(),
             paths: Paths::default(),
             lacking: Vec::new(),
@@ -44,9 +49,9 @@ impl Rewriter {
         }
     }
 
-    /// Returns the paths of the files that lack chunks, and the number of files with another
+    /// Returns the paths of the files with losses, and the number of files with another
     /// length.
-    pub(super) fn into_lacking(self) -> (Vec<Vec<u8>>, u64) {
+    pub(super) fn into_lacking(self) -> (Vec<(Loss, Vec<u8>)>, u64) {
         (self.lacking, self.changed)
     }
 
@@ -68,10 +73,13 @@ impl Rewriter {
                 dentry,
             }) => {
                 let change = self.changes.get(&dentry.inode);
-                let is_wanted = matches!(change, Some(Change::Lacks { .. }));
+                let is_wanted = matches!(change, Some(Change::Lacks { .. }))
+                    || self.outdated.contains(&dentry.inode)
+                    || self.lost_layers.contains(&dentry.inode);
                 self.paths.note(directory, &name, dentry, is_wanted);
                 txn.set(key, value);
             }
+            Ok(Record::Kept(inode, holder)) => self.write_kept(txn, key, value, &inode, holder),
             Ok(Record::LimitMember(inode, old)) => {
                 txn.set(key, value);
                 if let Some(Change::Length { length, held }) = self.changes.get(&inode) {
@@ -125,11 +133,45 @@ impl Rewriter {
                     *holes = now.saturating_sub(*held);
                     let path = self.paths.of(id);
                     store::lacking::set(txn, &mut inode, &path);
-                    self.lacking.push(path);
+                    self.lacking.push((Loss::Lost, path));
                 }
                 None => {}
             }
         }
+        if self.outdated.contains(&id)
+            && inode.stack().top.is_some()
+            && !matches!(self.changes.get(&id), Some(Change::Lacks { .. }))
+        {
+            let path = self.paths.of(id);
+            store::lacking::set_outdated(txn, &mut inode, &path);
+            self.lacking.push((Loss::PossiblyOutdated, path));
+        }
         store::inode::store(txn, &inode);
+    }
+
+    /// Writes a version of an inode in a snapshot or in the trash.
+    fn write_kept(
+        &mut self,
+        txn: &mut dyn Transaction,
+        key: &[u8],
+        value: &[u8],
+        inode: &Inode,
+        holder: ReferenceHolder,
+    ) {
+        let is_lost = inode.layout().is_some_and(|layout| {
+            inode
+                .stack()
+                .all(layout)
+                .any(|(id, _)| self.lost_layers.contains(&id))
+        });
+        let Some(mut saved) = codec::decode::<Saved>(value).ok().filter(|_| is_lost) else {
+            return txn.set(key, value);
+        };
+        saved.is_lacking = true;
+        saved.inode.note_extras();
+        txn.set(key, &codec::encode(&saved));
+        let path = self.paths.of(inode.id);
+        store::lacking::set_in_history(txn, inode.id, holder.copy, &path);
+        self.lacking.push((Loss::LostInHistory, path));
     }
 }

@@ -94,12 +94,12 @@ impl Author {
 /// A store whose commits wait until the clients with leases have been notified. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LeasedKv {
-    inner: Arc<dyn Kv>,
     scope: Arc<Scope>,
 }
 
 /// What the transactions of one operation have in common.
 struct Scope {
+    kv: Arc<dyn Kv>,
     leases: Arc<LeaseServer>,
     author: Option<Author>,
     /// `None` if they remove no files.
@@ -123,11 +123,13 @@ struct Scope {
 
 impl Scope {
     fn new(
+        kv: Arc<dyn Kv>,
         leases: Arc<LeaseServer>,
         author: Option<Author>,
         open_elsewhere: Option<Arc<OpenElsewhere>>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            kv,
             leases,
             author,
             open_elsewhere,
@@ -144,21 +146,25 @@ impl Scope {
 
 impl fmt::Debug for LeasedKv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.fmt(f)
+        self.scope.kv.fmt(f)
     }
 }
 
 impl LeasedKv {
     pub(crate) fn new(inner: Arc<dyn Kv>, leases: Arc<LeaseServer>) -> Self {
-        let scope = Scope::new(leases, None, None);
-        Self { inner, scope }
+        let scope = Scope::new(inner, leases, None, None);
+        Self { scope }
     }
 
     /// The store for the transactions of one operation.
     pub(crate) fn on_behalf_of(&self, author: Option<Author>, open: &Arc<OpenElsewhere>) -> Self {
         Self {
-            inner: self.inner.clone(),
-            scope: Scope::new(self.scope.leases.clone(), author, Some(open.clone())),
+            scope: Scope::new(
+                self.scope.kv.clone(),
+                self.scope.leases.clone(),
+                author,
+                Some(open.clone()),
+            ),
         }
     }
 
@@ -190,23 +196,27 @@ impl LeasedKv {
 #[async_trait]
 impl Kv for LeasedKv {
     fn begin(&self) -> Box<dyn Transaction> {
-        Self::wrap(&self.scope, self.inner.begin())
+        Self::wrap(&self.scope, self.scope.kv.begin())
     }
 
     fn begin_urgent(&self) -> Box<dyn Transaction> {
-        Self::wrap(&self.scope, self.inner.begin_urgent())
+        Self::wrap(&self.scope, self.scope.kv.begin_urgent())
     }
 
     async fn sync(&self) -> Result<(), KvError> {
-        self.inner.sync().await
+        self.scope.kv.sync().await
     }
 
     fn freeze(&self) -> Result<Option<Arc<dyn Frozen>>, KvError> {
-        self.inner.freeze()
+        self.scope.kv.freeze()
+    }
+
+    fn is_short(&self) -> bool {
+        self.scope.kv.is_short()
     }
 
     fn is_full(&self) -> bool {
-        self.inner.is_full()
+        self.scope.kv.is_full()
     }
 }
 
@@ -464,6 +474,10 @@ impl Transaction for LeasedTransaction {
     }
 
     async fn commit(&mut self) -> Result<CommitVersion, KvError> {
+        // Such a removal frees nothing, so it must not use up the reserve (protocol HI7).
+        if self.changes.saves && self.scope.kv.is_short() {
+            return Err(KvError::Full);
+        }
         self.commit_recalling().await
     }
 }

@@ -9,13 +9,15 @@ use common::{
     env::{Env, Mistake},
 };
 use discovery::{MgmtdClient, RoutingCache};
+use futures::future::join_all;
 use kv::{Frozen, KeyRange, logged::entry_of_records};
 use types::{
     chunk::ChunkId,
     id::{ChainTableId, InodeId, NamespaceId},
     routing::RoutingInfo,
-    rpc::mgmtd::{
-        DiskSpace, GetSpace, RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion,
+    rpc::{
+        mgmtd::{RecordStoredNamespace, RecordStoredNamespaceRequest, TakeVersion},
+        storage::DiskUse,
     },
     status::{Status, StatusCode},
     stored_namespace::{
@@ -292,24 +294,28 @@ impl Files {
     }
 
     /// The working disks of a log.
-    pub(super) async fn disks_of(&self, log: &NamespaceFile) -> Result<Vec<DiskSpace>, Status> {
-        let space = self
-            .mgmtd
-            .call::<GetSpace>(&(), self.env.now() + MANAGER_LIMIT)
-            .await?;
+    pub(super) async fn disks_of(&self, log: &NamespaceFile, limit: Duration) -> Vec<DiskUse> {
         let map = self.routing.current();
         let serving = log
             .layout
             .chain_of(&map, 0)
             .into_iter()
             .flat_map(|chain| chain.serving());
-        let places: Vec<_> = serving
-            .filter_map(|id| map.targets.get(&id))
-            .map(|it| (it.node, it.disk))
-            .collect();
-        let mut disks = space.disks;
-        disks.retain(|it| it.failure.is_none() && places.contains(&(it.node, it.disk)));
-        Ok(disks)
+        // The nodes themselves are asked, because a burst of changes outruns their reports.
+        let asked = serving.filter_map(|id| map.targets.get(&id)).map(|target| {
+            let node = map.nodes.get(&target.node);
+            async move {
+                let disks = self
+                    .env
+                    .timeout(limit, self.storage.disk_use(node?))
+                    .await
+                    .ok()?
+                    .ok()?;
+                disks.into_iter().find(|it| it.disk == target.disk)
+            }
+        });
+        let asked = Vec::from_iter(asked);
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Replaces the record `before`. Returns when the storage nodes have stored the new one, and

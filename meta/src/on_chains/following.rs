@@ -93,7 +93,7 @@ impl LogKeeper {
     /// `None` if the store is damaged.
     async fn open(&mut self) -> Result<Option<Found>, Failure> {
         if self.cache.is_none() && !std::mem::take(&mut self.is_damaged) {
-            self.namespace.snapshots.clear();
+            self.namespace.versions.clear();
             self.cache = self.caches.open().await.map_err(Failure::Other)?;
         }
         let Some(cache) = self.cache.clone() else {
@@ -265,7 +265,7 @@ impl LogKeeper {
     /// Replaces the store by the image.
     async fn load(&mut self, stored: &StoredNamespace) -> Result<(), Failure> {
         self.cache = None;
-        self.namespace.snapshots.clear();
+        self.namespace.versions.clear();
         let (image, length, begun) = (&stored.image, stored.image_bytes, self.env.now());
         let next = self.caches.create_next().await.map_err(Failure::Other)?;
         let (mut reader, mut applied) = (Reader::new(Cursor::start(image.id)), None);

@@ -21,6 +21,8 @@ use super::{
 
 /// How often the space of the log is looked at.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+/// The disks are also looked at whenever the log has grown by this much.
+const SPACE_STEP_BYTES: u64 = 512 << 10;
 /// A log is replaced when it has this part of a small disk, but at least `LOG_BYTES_MIN`.
 const DISK_PARTS: u64 = 16;
 const LOG_BYTES_MIN: u64 = 1 << 20;
@@ -180,13 +182,15 @@ impl LogKeeper {
     /// Also lowers `log_bytes`, so that the log alone does not fill a small disk.
     async fn watch_space(
         &self,
-        applied: watch::Receiver<Cursor>,
+        mut applied: watch::Receiver<Cursor>,
         log_bytes: &watch::Sender<u64>,
     ) -> Infallible {
         loop {
-            let log = self.log_of(*applied.borrow());
+            let last = *applied.borrow();
+            let log = self.log_of(last);
             if let Ok(log) = log
-                && let Ok(disks) = self.files.disks_of(&log).await
+                && let disks = self.files.disks_of(&log, SPACE_INTERVAL).await
+                && !disks.is_empty()
             {
                 let limit = |capacity| capacity / 200 * (100 + NEW_CHUNK_PERCENT);
                 if disks
@@ -200,7 +204,15 @@ impl LogKeeper {
                     .map(|it| LOG_BYTES_MIN.max(it.capacity_bytes / DISK_PARTS));
                 log_bytes.send_replace(parts.fold(self.log_bytes, u64::min));
             }
-            self.env.sleep(SPACE_INTERVAL).await;
+            let grown = async {
+                let has_grown = |it: &Cursor| {
+                    it.file != last.file || it.offset > last.offset + SPACE_STEP_BYTES
+                };
+                if applied.wait_for(has_grown).await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            self.env.timeout(SPACE_INTERVAL, grown).await.ok();
         }
     }
 

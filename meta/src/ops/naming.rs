@@ -5,20 +5,19 @@ use kv::Transaction;
 use types::{
     dentry::{Dentry, Name},
     id::InodeId,
-    inode::{FileKind, Inode, InodeData},
+    inode::{FileKind, Inode, InodeData, InodeFlags},
 };
 
-use super::{
-    Context, counting,
-    history::{
-        membership,
-        removal::{self, Removed},
-    },
-};
+use super::Context;
 use crate::{
     error::MetaError,
+    filesets::{
+        limits::counting,
+        membership, policies,
+        removal::{self, Removed},
+    },
     rules::permission,
-    store::{self, garbage::Garbage},
+    store::{self, filesets::tasks::Task, garbage::Garbage},
 };
 
 /// The most names of an inode: the largest number that every stat(2) can show as a signed value.
@@ -26,7 +25,7 @@ pub const NLINK_MAX: u32 = i32::MAX as u32;
 
 /// How an inode gets a name.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Naming<'a> {
+pub(crate) enum Naming<'a> {
     /// It is not stored yet. With an empty name, it only belongs to the directory (O_TMPFILE).
     Create,
     /// Like `Create`, outside of caches. The caller checks the quota.
@@ -48,7 +47,7 @@ pub(super) enum Naming<'a> {
 /// # Errors
 /// OfDataSet, NeedsCopy; NotPermitted if the inode is protected; LinkLimit; those of quotas and
 /// caches.
-pub(super) async fn give_name(
+pub(crate) async fn give_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     mut inode: Inode,
@@ -96,33 +95,39 @@ pub(super) async fn give_name(
             name: old,
             is_exchange,
         } => {
-            if [&inode, from, directory].into_iter().any(Inode::is_counted) {
+            if [&inode, from, directory]
+                .into_iter()
+                .any(|it| it.is_counted() || it.is_replaceable())
+            {
                 let way = [(from, old), (directory, name)];
                 counting::moved(txn, ctx, &mut inode, is_exchange, way).await?;
             }
         }
     }
-    match naming {
+    let from = match naming {
         // It has inherited its filesets.
-        Naming::Create | Naming::Restore => {}
-        _ if !inode.has_filesets() && !directory.has_filesets() => {}
-        Naming::Link => Box::pin(membership::follow(txn, ctx, &mut inode, directory, None)).await?,
-        Naming::Rename { from, .. } => {
-            Box::pin(membership::follow(
-                txn,
-                ctx,
-                &mut inode,
-                directory,
-                Some(from),
-            ))
-            .await?
-        }
+        Naming::Create | Naming::Restore => return Ok(inode),
+        Naming::Link => None,
+        Naming::Rename { from, .. } => Some(from),
+    };
+    if inode.flags.contains(InodeFlags::HAS_POLICIES) && from.is_none_or(|it| it.id != directory.id)
+    {
+        Box::pin(policies::follow(
+            txn,
+            ctx,
+            &inode,
+            from.unwrap_or(directory).id,
+        ))
+        .await?;
+    }
+    if inode.has_filesets() || directory.has_filesets() {
+        Box::pin(membership::follow(txn, ctx, &mut inode, directory, from)).await?;
     }
     Ok(inode)
 }
 
 /// Gives a name to a file or directory of a data set, which counts for no quota and no cache.
-pub(super) fn give_imported_name(
+pub(crate) fn give_imported_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     inode: &Inode,
@@ -136,7 +141,7 @@ pub(super) fn give_imported_name(
 }
 
 /// Removes a name. The caller looks after its inode.
-pub(super) async fn remove_name(
+pub(crate) async fn remove_name(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     directory: &Inode,
@@ -147,7 +152,7 @@ pub(super) async fn remove_name(
 }
 
 /// Removes the name of a directory, and leaves its content to the collector.
-pub(super) async fn remove_directory(
+pub(crate) async fn remove_directory(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     parent: &Inode,
@@ -170,14 +175,17 @@ pub(super) async fn remove_directory(
 }
 
 /// Closes a directory that has no name any more, and queues it for the collector.
-pub(super) fn detach(txn: &mut dyn Transaction, ctx: &Context<'_>, mut directory: Inode) {
+pub(crate) fn detach(txn: &mut dyn Transaction, ctx: &Context<'_>, mut directory: Inode) {
     directory.nlink = 0;
     store::inode::store(txn, &directory);
-    ctx.queue(txn, directory.id, Garbage::Tree);
+    match directory.rare.snapshot {
+        Some(_) => ctx.add_task(txn, Task::EndSnapshot(directory.id)),
+        None => ctx.queue(txn, directory.id, Garbage::Tree),
+    }
 }
 
 /// Replaces the name of a directory that a cache is about to remove. The cache itself keeps count.
-pub(super) fn hide(
+pub(crate) fn hide(
     txn: &mut dyn Transaction,
     parent: InodeId,
     name: &[u8],

@@ -7,10 +7,10 @@ use types::{
     rpc::meta::LengthReport,
 };
 
-pub(super) use super::counting::Resize;
-use super::{Context, counting};
+use super::Context;
 use crate::{
     error::{MetaError, Need},
+    filesets::limits::counting,
     rules::{
         length::{self, Verdict},
         permission,
@@ -18,12 +18,14 @@ use crate::{
     store,
 };
 
+pub(crate) use crate::filesets::limits::counting::Resize;
+
 /// Raises the length of a file to that of a report.
 ///
 /// # Errors
 /// TruncateVersionMismatch if the report is from before a truncate; FileTooLarge; InvalidArgument
 /// if the inode is no file.
-pub(super) fn take_report(inode: &mut Inode, report: LengthReport) -> Result<(), MetaError> {
+pub(crate) fn take_report(inode: &mut Inode, report: LengthReport) -> Result<(), MetaError> {
     let InodeData::File {
         length,
         truncate_version,
@@ -56,7 +58,7 @@ pub(super) fn take_report(inode: &mut Inode, report: LengthReport) -> Result<(),
 ///
 /// # Errors
 /// OfDataSet; those of caches.
-pub(super) async fn store(
+pub(crate) async fn store(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     before: &Inode,

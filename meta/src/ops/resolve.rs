@@ -14,7 +14,8 @@ use types::{
 
 use crate::{
     error::MetaError,
-    rules::{permission, permission::Access},
+    filesets::view,
+    rules::permission::{self, Access},
     store,
 };
 
@@ -83,8 +84,11 @@ pub async fn directory(
     inode: InodeId,
     mode: ReadMode,
 ) -> Result<Inode, MetaError> {
+    if mode == ReadMode::Serializable && inode.snapshot_top().is_some() {
+        return Err(MetaError::InSnapshot);
+    }
     let directory = unfilled_directory(txn, who, inode, mode).await?;
-    super::history::view::check_filled(&directory).map(|()| directory)
+    view::check_filled(&directory).map(|()| directory)
 }
 
 /// Like `directory`, but also accepts one that is not filled yet. This is for operations that do
@@ -190,8 +194,9 @@ pub async fn prefetch_change(
     if !txn.is_remote() {
         return Ok(());
     }
-    let tops = store::limit::member(txn, directory).await?.tops;
-    let mut reads = Reads::from(store::limit::keys_of(tops));
+    let mut reads = Reads::from(store::limit::keys_of(
+        &store::limit::member(txn, directory).await?,
+    ));
     if let Some(&Dentry { inode, kind }) = dentry {
         reads.keys.push(store::inode::key(inode).to_vec());
         reads.keys.extend(
@@ -219,17 +224,7 @@ pub async fn existing_name(
 ) -> Result<Found, MetaError> {
     match lookup_name(txn, who, parent, name).await? {
         NameLookup::Taken(found) => Ok(*found),
-        NameLookup::Free(directory) => {
-            if directory.is_in_snapshot() {
-                Box::pin(super::history::view::check_missing(
-                    txn,
-                    &directory,
-                    &[name],
-                ))
-                .await?;
-            }
-            Err(MetaError::NotFound { parent })
-        }
+        NameLookup::Free(_) => Err(MetaError::NotFound { parent }),
     }
 }
 

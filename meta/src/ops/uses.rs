@@ -113,7 +113,10 @@ uses! {
     ListRemoved(it): false, [it.directory => Use::Read];
     CountUse(it): true, [it.data_set => Use::Look];
     SetCache(it): false, [it.top => Use::Change];
-    Recount(it): false, [it.directory => Use::Change, it.directory => Use::Read];
+    ContinueCount(it): false, [it.top => Use::Change];
+    GetOwnLimits(it): false, [it.directory => Use::Search];
+    ListPolicies(it): false, [it.directory => Use::Search];
+    RecordTransfer(it): false, [it.directory => Use::Change];
     GetQuota(it): true, [it.inode => Use::Look];
     Reserve(it): true, [it.inode => Use::Write];
     Unreserve(it): true, [it.inode => Use::Write];

@@ -129,11 +129,7 @@ pub(crate) async fn retire_on(
 
 /// Removes the chunks of a removed file from a chain. A server may have sealed them, and died
 /// before it stored that.
-pub(crate) async fn remove_on(
-    chunks: &dyn Chunks,
-    chain: ChainId,
-    inode: InodeId,
-) -> Result<u64, Status> {
+pub async fn remove_on(chunks: &dyn Chunks, chain: ChainId, inode: InodeId) -> Result<u64, Status> {
     match chunks.remove_from(chain, inode).await {
         Err(status) if status.code == StatusCode::Sealed => retire_on(chunks, chain, inode).await,
         removed => removed,
@@ -394,6 +390,7 @@ impl Chunks for MemChunks {
         // One chunk in each page, so that most files are spread over several pages.
         let mut found = chunks.range(from..).filter(|_| chain == CHAIN);
         let files = found.next().map(|(id, chunk)| HeldOfFile {
+            is_sealed: self.marker(id.inode).is_some(),
             inode: id.inode,
             bytes: chunk.length.into(),
             last: LastChunk {

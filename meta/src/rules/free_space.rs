@@ -1,11 +1,14 @@
 //! How much free space the disks and chains have, as the managers report it.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use common::collect::CollectTree as _;
+use common::{collect::CollectTree as _, env::Instant};
 use types::{
     chunk::NEW_CHUNK_PERCENT,
-    id::{ChainId, DiskIndex, NodeId},
+    id::{ChainId, ChainTableId, DiskIndex, NodeId},
     routing::RoutingInfo,
     rpc::mgmtd::{DiskSpace, SpaceReply},
 };
@@ -140,6 +143,86 @@ pub(crate) fn full_chains(
         those(|space| space.is_some_and(|space| space.is_nearly_full)),
         those(|space| space.is_none_or(|space| space.is_filling)),
     )
+}
+
+/// The disks of a chain table.
+#[derive(Debug)]
+pub(crate) struct TableSpace<'a> {
+    disks: Vec<&'a DiskSpace>,
+    /// The space for 100 bytes of data.
+    percent: u64,
+}
+
+impl<'a> TableSpace<'a> {
+    pub(crate) fn of(map: &RoutingInfo, table: ChainTableId, space: &'a SpaceReply) -> Self {
+        let chains = BTreeSet::from_iter(
+            map.newest_table(table)
+                .into_iter()
+                .flat_map(|it| &it.chains),
+        );
+        let targets = Vec::from_iter(map.targets.values().filter(|it| chains.contains(&it.chain)));
+        let used = BTreeSet::from_iter(targets.iter().map(|it| (it.node, it.disk)));
+        let replicas = (targets.len() / chains.len().max(1)).max(1) as u64;
+        Self {
+            disks: space
+                .disks
+                .iter()
+                .filter(|it| it.failure.is_none() && used.contains(&(it.node, it.disk)))
+                .collect(),
+            percent: map
+                .code_of(table)
+                .map_or(100 * replicas, |code| code.percent().max(1)),
+        }
+    }
+
+    /// The data that puts so many bytes on each disk.
+    fn data(&self, on_each: u64) -> u64 {
+        on_each.saturating_mul(100 * self.disks.len() as u64) / self.percent
+    }
+
+    /// The data that has to go until no disk is above this percentage.
+    pub(crate) fn excess(&self, percent: u64) -> u64 {
+        let above = self.disks.iter().map(|it| {
+            it.used_bytes
+                .saturating_sub(it.capacity_bytes / 100 * percent)
+        });
+        self.data(above.max().unwrap_or(0))
+    }
+
+    /// The data that fits until a disk reaches this percentage. Any amount if no disk is known.
+    pub(crate) fn room(&self, percent: u64) -> u64 {
+        let below = self
+            .disks
+            .iter()
+            .map(|it| (it.capacity_bytes / 100 * percent).saturating_sub(it.used_bytes));
+        below.min().map_or(u64::MAX, |it| self.data(it))
+    }
+
+    /// The data that fills one percent of the disks.
+    pub(crate) fn hundredth(&self) -> u64 {
+        self.disks
+            .iter()
+            .map(|it| it.capacity_bytes / self.percent)
+            .fold(0, u64::saturating_add)
+    }
+}
+
+/// Bytes that were written or removed so lately that the reports of the disks may lack them.
+#[derive(Debug, Default)]
+pub(crate) struct Unreported(Vec<(Instant, u64)>);
+
+impl Unreported {
+    /// The collector and the reports of the storage nodes together need about this long.
+    const DELAY: Duration = Duration::from_secs(8);
+
+    pub(crate) fn add(&mut self, now: Instant, bytes: u64) {
+        self.0.push((now + Self::DELAY, bytes));
+    }
+
+    pub(crate) fn sum(&mut self, now: Instant) -> u64 {
+        self.0.retain(|(until, _)| *until > now);
+        self.0.iter().map(|(_, bytes)| bytes).sum()
+    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub struct Measured {
 
 impl Measured {
     /// In hundredths of bytes.
-    fn space(&self) -> u64 {
+    pub fn space(&self) -> u64 {
         self.chunks.values().copied().map(u64::from).sum::<u64>() * self.percent
     }
 }
@@ -46,7 +46,8 @@ pub fn sources(layers: &[Measured]) -> BTreeMap<u32, (usize, u32)> {
     shown
 }
 
-fn shown_bytes(layers: &[Measured]) -> u64 {
+/// The bytes that neighbouring layers show together.
+pub fn shown_bytes(layers: &[Measured]) -> u64 {
     sources(layers)
         .values()
         .map(|(_, length)| u64::from(*length))
@@ -92,7 +93,8 @@ pub fn choose(layers: &[Measured], most: usize, percent: u64) -> Option<Range<us
             .skip(kept)
             .filter(|(it, _)| !it.is_shared);
         let freed: u64 = freed.map(|(_, bytes)| bytes).sum();
-        (freed > written + written / 10).then(|| (freed - written, range))
+        // A hidden layer goes also if it is shared, or its holders would wait for each other.
+        (kept == 1 || freed > written + written / 10).then(|| (freed - written, range))
     });
     gains
         .max_by_key(|(gain, range)| (*gain, range.len()))

@@ -55,10 +55,9 @@ fn to_layer(rights: Rights, file: &Inode, layer: InodeId, is_known: bool) -> Rig
             ..rights
         }
     } else {
-        // A writer copies chunks from it.
         Rights {
-            read: rights.read || rights.write,
             write: false,
+            ..rights
         }
     }
 }

@@ -26,11 +26,20 @@ struct Failure {
 
 impl Failures {
     /// Notes how an attempt has ended.
-    pub(crate) fn note(&self, work: String, error: Option<&MetaError>, now: Instant) {
+    pub(crate) fn note(
+        &self,
+        work: String,
+        path: Option<String>,
+        error: Option<&MetaError>,
+        now: Instant,
+    ) {
         let mut all = self.0.lock();
         let first = all.remove(&work).map_or(now, |it| it.first);
         if let Some(error) = error.filter(|_| all.len() < KEPT_MAX) {
-            let (last, reason) = (now, error.to_string());
+            let (last, reason) = (
+                now,
+                path.map_or(error.to_string(), |path| format!("{path}: {error}")),
+            );
             all.insert(
                 work,
                 Failure {
@@ -65,11 +74,11 @@ mod tests {
         let later = start + REPORTED_AFTER;
         for (now, count) in [(start, 0), (later, 2)] {
             for work in ["a", "b"] {
-                failures.note(work.to_owned(), Some(&MetaError::NoChains), now);
+                failures.note(work.to_owned(), None, Some(&MetaError::NoChains), now);
             }
             assert_eq!(failures.lasting(now).len(), count);
         }
-        failures.note("a".to_owned(), None, later);
+        failures.note("a".to_owned(), None, None, later);
         assert_eq!(
             failures.lasting(later),
             [format!("b: {}", MetaError::NoChains)]

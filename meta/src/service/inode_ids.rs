@@ -35,7 +35,7 @@ use crate::{error::MetaError, remote::cluster::Cluster, store::server::id_block}
 const INDEX_BITS: u32 = 20;
 
 /// The number of ids in a block.
-const BLOCK_IDS: u64 = 1 << INDEX_BITS;
+pub(crate) const BLOCK_IDS: u64 = 1 << INDEX_BITS;
 
 /// How often this server records what it has handed out. This is longer than any request takes.
 const RECORD_INTERVAL: Duration = Duration::from_secs(30);

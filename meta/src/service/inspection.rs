@@ -16,7 +16,7 @@ use types::{
 };
 
 use super::Namespace;
-use crate::{backup::snapshots::check_caller, error::MetaError, store};
+use crate::{backup::versions::check_caller, error::MetaError, store};
 
 /// The names that are read at once.
 const PAGE: usize = 256;
@@ -38,7 +38,7 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         })
         .on::<BeginCheck, _>(async |namespace, (), incoming| {
             let begun = namespace
-                .snapshots
+                .versions
                 .begin_check(Arc::new(namespace.kv.clone()), &incoming.caller);
             begun.map_err(Status::from)
         })
@@ -61,7 +61,7 @@ async fn inspect(namespace: &Namespace, id: InodeId) -> Result<Option<FileState>
     Ok(Some(FileState {
         inode,
         clients: sessions.iter().map(|session| session.client).collect(),
-        is_unreported: store::unreported::is_set(txn, id).await?,
+        is_unreported: store::session::unreported::is_set(txn, id).await?,
     }))
 }
 

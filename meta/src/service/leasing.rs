@@ -43,7 +43,16 @@ pub(super) struct Cacheable<'a> {
 
 impl Cacheable<'_> {
     fn grant(&self, seen: impl FnOnce() -> Vec<Fact>) -> Granted {
-        let granted = self.asking.map(|asking| self.leases.grant(asking, &seen()));
+        let granted = self.asking.map(|asking| {
+            let mut seen = seen();
+            for fact in &mut seen {
+                if let Some(top) = fact.snapshot_top() {
+                    *fact = Fact::Inode(top);
+                }
+            }
+            seen.dedup();
+            self.leases.grant(asking, &seen)
+        });
         granted.unwrap_or_default()
     }
 

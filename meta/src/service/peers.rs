@@ -22,8 +22,8 @@ use types::{
 use super::Namespace;
 use crate::{
     error::MetaError,
+    filesets::limits::limiters::{Growth, GrowthPermit},
     leases::shared::{DONE_LIMIT, Peers},
-    limiters::{Growth, GrowthPermit},
     store::server::{leased, process::State},
 };
 
@@ -148,7 +148,7 @@ impl Namespace {
     }
 
     /// Does `LeaseServer::ask_for_unused` at the server of each of these clients.
-    pub(super) async fn ask_for_unused(
+    pub(crate) async fn ask_for_unused(
         &self,
         holders: Vec<(ClientId, InodeId)>,
         deadline: Instant,

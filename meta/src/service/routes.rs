@@ -6,24 +6,24 @@ use net::Router;
 use types::{
     rpc::meta::{
         AcceptLoss, AddDataSet, Answer, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
-        CheckUpload, Close, CloseAll, ContinueClone, CorrectCounter, CountUse, Create,
-        CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots, EmptyTrash,
-        EndBackup, FindInnerTree, GetAttr, GetConversion, GetFileset, GetLimits, GetLock, GetQuota,
-        GetWriters, GetXattr, ImportObjects, KeepFile, LastBackup, Link, ListDataSets,
-        ListFilesets, ListLacking, ListLimits, ListObjects, ListRemoved, ListSnapshots, ListTrash,
-        ListUploaded, ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir,
-        NoteBackup, NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet,
-        PruneObjects, Publish, PublishCopy, RaiseLimits, ReadBackup, ReadDir, Recount,
-        RemoveFileset, RemoveInnerTree, RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr,
-        Rename, Reserve, RestoreSnapshot, RestoreTrash, Rmdir, Run, SetAttr, SetCache,
-        SetConversion, SetFileset, SetLayout, SetQuota, SetXattr, ShareLayers, StatFs, Symlink,
-        Sync, Thaw, Unlink, Unreserve,
+        CheckUpload, Close, CloseAll, ContinueClone, ContinueCount, CorrectCounter, CountUse,
+        Create, CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots,
+        EmptyTrash, EndBackup, FindInnerTree, GetAttr, GetConversion, GetFileset, GetLimits,
+        GetLock, GetOwnLimits, GetQuota, GetWriters, GetXattr, ImportObjects, KeepFile, LastBackup,
+        Link, ListDataSets, ListFilesets, ListLacking, ListLimits, ListObjects, ListPolicies,
+        ListRemoved, ListSnapshots, ListTrash, ListUploaded, ListUploads, ListXattrs, Lookup,
+        LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open,
+        ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish, PublishCopy, RaiseLimits,
+        ReadBackup, ReadDir, RecordTransfer, RemoveFileset, RemoveInnerTree, RemoveSmallTree,
+        RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreSnapshot, RestoreTrash,
+        Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset, SetLayout, SetQuota, SetXattr,
+        ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
     },
     status::Status,
 };
 
 use super::{Namespace, call::Typed, capabilities, inspection, leasing, lock_waits, peers};
-use crate::{leases::Opened, ops::Operation};
+use crate::{leases::Opened, ops::Operation, store};
 
 /// The routes of all requests.
 pub fn router(namespace: &Arc<Namespace>) -> Router {
@@ -104,7 +104,8 @@ fn limit_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
     Router::with_state(namespace)
         .operation::<SetQuota>()
         .operation::<SetCache>()
-        .operation::<Recount>()
+        .operation::<ContinueCount>()
+        .operation::<GetOwnLimits>()
         .operation::<ListLimits>()
         .operation::<GetLimits>()
         .operation::<GetQuota>()
@@ -143,6 +144,8 @@ fn fileset_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .operation::<RestoreTrash>()
         .operation::<EmptyTrash>()
         .operation::<ProvideClone>()
+        .operation::<ListPolicies>()
+        .operation::<RecordTransfer>()
 }
 
 /// Routes the changes of one inode, which are made together with others if possible.
@@ -196,15 +199,23 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
 fn backup_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
     Router::with_state(namespace)
         .on::<BeginBackup, _>(async |namespace, (), incoming| {
-            let begun = namespace.snapshots.begin(&namespace.kv, &incoming.caller);
+            crate::backup::versions::check_caller(&incoming.caller)?;
+            // From now on, rewrites keep the layers that the backup names (protocol HI8).
+            namespace
+                .run_own(incoming.deadline, |txn, ctx| {
+                    store::server::last_backup::note_start(txn, ctx.now_ns);
+                    Box::pin(async { Ok(()) })
+                })
+                .await?;
+            let begun = namespace.versions.begin(&namespace.kv, &incoming.caller);
             begun.map_err(Status::from)
         })
         .on::<ReadBackup, _>(async |namespace, request, incoming| {
-            let page = namespace.snapshots.read(&incoming.caller, &request).await;
+            let page = namespace.versions.read(&incoming.caller, &request).await;
             page.map_err(Status::from)
         })
         .on::<EndBackup, _>(async |namespace, (), incoming| {
-            namespace.snapshots.end(incoming.caller.client);
+            namespace.versions.end(incoming.caller.client);
             Ok(())
         })
 }

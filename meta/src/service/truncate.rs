@@ -31,11 +31,13 @@ use kv::{KvError, ReadMode, Transaction, transact};
 use tokio::sync::OwnedMutexGuard;
 use types::{id::InodeId, inode::Inode, status::StatusCode};
 
-use super::freezer::{Freezer, Pending, TRANSACTION_TIME};
 use crate::{
     error::MetaError,
+    filesets::{
+        freezer::{Freezer, Pending, TRANSACTION_TIME},
+        writers,
+    },
     leases::Author,
-    ops::history::writers,
     remote::chunks,
     store::{self, garbage::Entry},
 };

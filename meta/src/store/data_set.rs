@@ -2,17 +2,17 @@
 //! `DataSetUse`, little-endian, 8 bytes. The numbers are changed without being read, because many
 //! processes count at the same time.
 
-use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
+use kv::{KeyRange, ReadMode, Transaction};
 use types::{
-    codec,
     data_set::{DataSet, DataSetUse},
     id::InodeId,
 };
 
-use super::{decode, inode_key, server::counters::number};
+use super::{inode_key, server::counters::number, table::Table};
 use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"DSET";
+const DATA_SETS: Table<InodeId, DataSet> = Table::new(PREFIX);
 pub(crate) const USE: [u8; 4] = *b"DUSE";
 
 /// The field of `DataSetUse` that is a maximum. All others are sums.
@@ -34,9 +34,7 @@ pub async fn load(
     txn: &mut dyn Transaction,
     directory: InodeId,
 ) -> Result<Option<DataSet>, MetaError> {
-    let key = key(directory);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    DATA_SETS.load(txn, directory, ReadMode::Serializable).await
 }
 
 /// The data set, or the error `Stale` when it does not exist.
@@ -47,7 +45,7 @@ pub async fn require(txn: &mut dyn Transaction, directory: InodeId) -> Result<Da
 
 /// Writes a data set.
 pub fn store(txn: &mut dyn Transaction, set: &DataSet) {
-    txn.set(&key(set.directory), &codec::encode(set));
+    DATA_SETS.store(txn, set.directory, set);
 }
 
 /// Removes a data set, and what is known of its use.
@@ -58,17 +56,10 @@ pub fn clear(txn: &mut dyn Transaction, directory: InodeId) {
 
 /// All data sets. Conflicts when one is added or changed.
 pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<DataSet>, MetaError> {
-    let (mut sets, mut left) = (Vec::new(), Some(KeyRange::prefix(&PREFIX)));
-    while let Some(range) = left {
-        let options = RangeOptions::default();
-        let page = txn.get_range(range.clone(), options, ReadMode::Serializable);
-        let page = page.await?;
-        for (key, value) in &page.items {
-            sets.push(decode(key, value)?);
-        }
-        left = page.rest(&range, false);
-    }
-    Ok(sets)
+    let all = DATA_SETS
+        .all(txn, DATA_SETS.after(None), ReadMode::Serializable)
+        .await?;
+    Ok(all.into_iter().map(|(_, it)| it).collect())
 }
 
 /// Adds to the use of a data set.

@@ -30,22 +30,13 @@ pub enum Garbage {
     Tree = 2,
     /// A layer has lost its last reference. Retire it, and remove its chunks (protocol LY8).
     Layer = 3,
-    /// Like `Layer`, for a layer that a merge has replaced. It waits for the next backup (protocol
-    /// RW5).
-    Replaced = 4,
 }
 
 impl Garbage {
     fn from_number(number: u8) -> Option<Self> {
-        [
-            Self::Remove,
-            Self::Truncate,
-            Self::Tree,
-            Self::Layer,
-            Self::Replaced,
-        ]
-        .into_iter()
-        .find(|garbage| *garbage as u8 == number)
+        [Self::Remove, Self::Truncate, Self::Tree, Self::Layer]
+            .into_iter()
+            .find(|garbage| *garbage as u8 == number)
     }
 }
 

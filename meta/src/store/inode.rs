@@ -1,5 +1,7 @@
 //! `INOD` + inode id -> `Inode`.
 
+pub mod view;
+
 use kv::{ReadMode, Transaction};
 use types::{
     codec,
@@ -41,11 +43,20 @@ pub async fn load(
 
 /// Loads an inode without saving it for snapshots. The caller must change nothing that a snapshot
 /// shows.
+///
+/// # Errors
+/// InSnapshot for a read for conflict below the top of a snapshot. So nothing can be stored there.
 pub async fn load_unsaved(
     txn: &mut dyn Transaction,
     inode: InodeId,
     mode: ReadMode,
 ) -> Result<Option<Inode>, MetaError> {
+    if inode.source().is_some() {
+        return match mode {
+            ReadMode::Serializable => Err(MetaError::InSnapshot),
+            ReadMode::Snapshot => view::load(txn, inode).await,
+        };
+    }
     let key = key(inode);
     let Some(value) = txn.get(&key, mode).await? else {
         return Ok(None);

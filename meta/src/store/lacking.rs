@@ -1,11 +1,18 @@
 //! `LACK` + inode id -> the path that a file had when a restore or a check found that some of its
 //! chunks were gone. Opening the file for reading fails until an operator accepts the loss or the
 //! file is emptied. Its inode has `HAS_EXTRAS` set.
+//!
+//! For `Loss::PossiblyOutdated`, the key ends with the byte 0. For `Loss::LostInHistory`, it ends
+//! with the 8 bytes of `ReferenceHolder::copy`.
 
-use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
-use types::{id::InodeId, inode::Inode};
+use kv::{KeyRange, ReadMode, Transaction};
+use types::{
+    id::InodeId,
+    inode::Inode,
+    rpc::meta::{LackingReply, Loss},
+};
 
-use super::{bad_key, inode_key, split_inode_key};
+use super::{bad_key, inode_key, split_inode_key, table::first};
 use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"LACK";
@@ -24,39 +31,73 @@ pub async fn is_set(txn: &mut dyn Transaction, inode: InodeId) -> Result<bool, M
 
 /// Sets the mark. The caller stores the inode.
 pub fn set(txn: &mut dyn Transaction, inode: &mut Inode, path: &[u8]) {
-    txn.set(&key(inode.id), &path[..path.len().min(PATH_BYTES_MAX)]);
+    txn.set(&key(inode.id), shortened(path));
     inode.note_extras();
 }
 
-/// Removes the mark.
+/// Removes the marks of a present file.
 pub async fn clear(txn: &mut dyn Transaction, inode: InodeId) -> Result<(), MetaError> {
-    if is_set(txn, inode).await? {
-        txn.clear(&key(inode));
+    let range = KeyRange::new(key(inode).to_vec(), [&key(inode)[..], &[0, 0]].concat());
+    for (key, _) in first(txn, range, 2, ReadMode::Snapshot).await? {
+        txn.clear(&key);
     }
     Ok(())
 }
 
-/// A page of marked files with their paths, starting after the inode `after`, and whether there are
-/// more.
+/// Marks a file as possibly outdated. The caller stores the inode.
+pub fn set_outdated(txn: &mut dyn Transaction, inode: &mut Inode, path: &[u8]) {
+    txn.set(&[&key(inode.id)[..], &[0]].concat(), shortened(path));
+    inode.note_extras();
+}
+
+/// Lists a version of a file in a snapshot or in the trash as lost.
+pub fn set_in_history(txn: &mut dyn Transaction, inode: InodeId, copy: u64, path: &[u8]) {
+    txn.set(
+        &[&key(inode)[..], &copy.to_be_bytes()].concat(),
+        shortened(path),
+    );
+}
+
+/// Removes such a version from the list.
+pub fn clear_in_history(txn: &mut dyn Transaction, inode: InodeId, copy: u64) {
+    txn.clear(&[&key(inode)[..], &copy.to_be_bytes()].concat());
+}
+
+fn shortened(path: &[u8]) -> &[u8] {
+    &path[..path.len().min(PATH_BYTES_MAX)]
+}
+
+/// Decodes a key.
+pub(super) fn read(key: &[u8]) -> Result<(InodeId, Loss), MetaError> {
+    let (inode, rest) = split_inode_key(PREFIX, key).ok_or_else(|| bad_key(key))?;
+    Ok((
+        inode,
+        match rest {
+            [] => Loss::Lost,
+            [_] => Loss::PossiblyOutdated,
+            _ => Loss::LostInHistory,
+        },
+    ))
+}
+
+/// A page of marked files with their paths, starting after the inode `after`.
 pub async fn list(
     txn: &mut dyn Transaction,
     after: Option<InodeId>,
     limit: usize,
-) -> Result<(Vec<(InodeId, Vec<u8>)>, bool), MetaError> {
+) -> Result<LackingReply, MetaError> {
     let mut range = KeyRange::prefix(&PREFIX);
     if let Some(after) = after {
-        range.begin = kv::key::successor(&key(after));
+        range.begin = KeyRange::prefix(&key(after)).end;
     }
-    let options = RangeOptions {
-        limit,
-        reverse: false,
-    };
-    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
-    let files = page.items.iter().map(|(key, path)| {
-        let (inode, _) = split_inode_key(PREFIX, key).ok_or_else(|| bad_key(key))?;
-        Ok((inode, path.to_vec()))
-    });
-    Ok((files.collect::<Result<_, MetaError>>()?, page.more))
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
+    let files = items
+        .iter()
+        .map(|(key, path)| read(key).map(|(inode, loss)| (inode, loss, path.to_vec())));
+    Ok(LackingReply {
+        files: files.collect::<Result<_, _>>()?,
+        more: items.len() == limit,
+    })
 }
 
 #[cfg(test)]
@@ -74,9 +115,16 @@ mod tests {
         }
         assert!(is_set(&mut *txn, InodeId(2)).await.unwrap());
         clear(&mut *txn, InodeId(2)).await.unwrap();
-        let (first, more) = list(&mut *txn, None, 1).await.unwrap();
-        assert_eq!((first, more), (vec![(InodeId(1), b"/a".to_vec())], true));
-        let (rest, more) = list(&mut *txn, Some(InodeId(1)), 9).await.unwrap();
-        assert_eq!((rest, more), (vec![(InodeId(3), b"/a".to_vec())], false));
+        let LackingReply { files: first, more } = list(&mut *txn, None, 1).await.unwrap();
+        assert_eq!(
+            (first, more),
+            (vec![(InodeId(1), Loss::Lost, b"/a".to_vec())], true)
+        );
+        let LackingReply { files: rest, more } =
+            list(&mut *txn, Some(InodeId(1)), 9).await.unwrap();
+        assert_eq!(
+            (rest, more),
+            (vec![(InodeId(3), Loss::Lost, b"/a".to_vec())], false)
+        );
     }
 }

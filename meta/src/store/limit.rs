@@ -3,6 +3,7 @@
 //! - `LIMS` + top directory + kind -> `Limits`.
 //! - `LNUM` + top directory + kind + counter -> a number. Changes of counters conflict with no
 //!   other change.
+//! - `LCNT` + top directory + kind -> `Count`, while existing content is being counted.
 //! - `MEMB` + inode id -> `LimitMember`, for each inode that `is_counted`.
 //! - `LRUS` + top directory + time of the last use + inode id -> nothing, for the files and whole
 //!   directories that a cache may remove.
@@ -26,10 +27,18 @@ use types::{
     limit::{Amount, LimitId, LimitKind, Limits},
 };
 
-use super::{bad_key, decode, inode_key, server::counters, split_inode_key};
+use super::{
+    bad_key, decode, inode_key,
+    server::counters,
+    split_inode_key,
+    table::{Key as _, Table, first},
+};
 use crate::error::MetaError;
 
 pub(super) const LIMITS: [u8; 4] = *b"LIMS";
+pub(super) const TABLE: Table<LimitId, Limits> = Table::new(LIMITS);
+/// The counts that are under way.
+pub const COUNTS: Table<LimitId, Count> = Table::new(*b"LCNT");
 /// It sorts before `MEMBER`, so a restore has written the counters when it corrects a member.
 pub(super) const COUNTER: [u8; 4] = *b"LNUM";
 pub(super) const MEMBER: [u8; 4] = *b"MEMB";
@@ -61,29 +70,28 @@ pub enum Counter {
     Removals = 5,
 }
 
-/// The quota and the cache for which an inode counts: the nearest directory of each kind above it,
-/// or the inode itself.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tops {
-    /// The top of the quota.
-    pub quota: Option<InodeId>,
-    /// The top of the cache.
-    pub cache: Option<InodeId>,
+/// The state of the walk that follows when limits begin or end (protocol QU4).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Count {
+    /// The user who has begun it. A cache gets only the directories of this user.
+    pub user: u32,
+    /// The names that it has visited.
+    pub names: u64,
+    /// When a client has last made a step, in nanoseconds since 1970.
+    pub alive_ns: u64,
 }
 
-impl Tops {
-    /// The one of this kind.
-    pub fn get(mut self, kind: LimitKind) -> Option<LimitId> {
-        self.top_mut(kind).map(|top| LimitId { kind, top })
-    }
+impl Versioned for Count {
+    const VERSION: u16 = 1;
+}
 
-    /// The top of this kind, to change it.
-    pub fn top_mut(&mut self, kind: LimitKind) -> &mut Option<InodeId> {
-        match kind {
-            LimitKind::Quota => &mut self.quota,
-            LimitKind::Cache => &mut self.cache,
-        }
-    }
+/// A quota for which an inode counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Share {
+    /// The top of the quota.
+    pub top: InodeId,
+    /// How many names of the inode are not below that.
+    pub names_outside: u32,
 }
 
 /// When a cache removes an inode.
@@ -109,16 +117,17 @@ pub type OwnedName = (InodeId, Vec<u8>);
 /// stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitMember {
-    /// What it counts for.
-    pub tops: Tops,
+    /// Its quotas. A directory has the outermost one first.
+    pub quotas: Vec<Share>,
+    /// The nearest cache at or above it.
+    pub cache: Option<InodeId>,
     /// What `data_of` returns for the inode.
     pub data: u64,
     /// The bytes of data that writers may give the file.
     pub reserved: u64,
     /// Only sessions keep the file.
     pub is_unnamed: bool,
-    /// How many of its names are not in its quota.
-    pub names_outside: u32,
+
     /// The part of `data` that counts for its cache. A file that is being written counts as it was
     /// before, because it may turn out to be larger than the cache.
     pub cached: u64,
@@ -151,7 +160,25 @@ impl LimitMember {
 
     /// Whether the inode counts for anything.
     pub fn is_counted(&self) -> bool {
-        self.tops != Tops::default()
+        !self.quotas.is_empty() || self.cache.is_some()
+    }
+
+    /// The tops of its quotas.
+    pub fn quota_tops(&self) -> Vec<InodeId> {
+        self.quotas.iter().map(|it| it.top).collect()
+    }
+
+    /// Whether it counts for the quota of this directory.
+    pub fn has_quota(&self, top: InodeId) -> bool {
+        self.quotas.iter().any(|it| it.top == top)
+    }
+
+    /// All that it counts for, in the order in which operations wait for their permits.
+    pub fn ids(&self) -> Vec<LimitId> {
+        let quotas = self.quotas.iter().map(|it| LimitId::quota(it.top));
+        let mut ids = Vec::from_iter(quotas.chain(self.cache.map(LimitId::cache)));
+        ids.sort_unstable();
+        ids
     }
 
     /// Changes the bytes of data. The cache counts no more than before.
@@ -170,12 +197,15 @@ impl LimitMember {
     }
 
     fn use_key(&self, inode: InodeId) -> Option<Vec<u8>> {
-        Some(use_key(self.tops.cache?, self.turn_ns()?, inode))
+        Some(use_key(self.cache?, self.turn_ns()?, inode))
     }
 
-    fn held_key(&self, inode: InodeId) -> Option<Vec<u8>> {
+    fn held_keys(&self, inode: InodeId) -> impl Iterator<Item = Vec<u8>> {
         let is_held = self.is_unnamed || self.reserved > self.data;
-        Some(held_key(self.tops.quota.filter(|_| is_held)?, inode))
+        self.quotas
+            .iter()
+            .filter(move |_| is_held)
+            .map(move |it| held_key(it.top, inode))
     }
 }
 
@@ -190,17 +220,6 @@ pub fn data_of(inode: &Inode) -> u64 {
 
 fn limit_key(prefix: [u8; 4], id: LimitId) -> Vec<u8> {
     [&inode_key(prefix, id.top)[..], &[id.kind as u8]].concat()
-}
-
-/// Splits a key of limits or of a counter after the kind.
-fn split_limit_key(prefix: [u8; 4], key: &[u8]) -> Result<(LimitId, &[u8]), MetaError> {
-    let split = || {
-        let (top, rest) = split_inode_key(prefix, key)?;
-        let (kind, rest) = rest.split_first()?;
-        let kind = *LimitKind::ALL.get(usize::from(*kind))?;
-        Some((LimitId { kind, top }, rest))
-    };
-    split().ok_or_else(|| bad_key(key))
 }
 
 fn counter_key(id: LimitId, counter: Counter) -> Vec<u8> {
@@ -224,9 +243,7 @@ fn held_key(top: InodeId, inode: InodeId) -> Vec<u8> {
 
 /// The limits of a directory, if it has some. Conflicts when they change.
 pub async fn load(txn: &mut dyn Transaction, id: LimitId) -> Result<Option<Limits>, MetaError> {
-    let key = limit_key(LIMITS, id);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    TABLE.load(txn, id, ReadMode::Serializable).await
 }
 
 /// Writes or removes limits.
@@ -247,19 +264,9 @@ pub async fn list(
     after: Option<LimitId>,
     limit: usize,
 ) -> Result<Vec<(LimitId, Limits)>, MetaError> {
-    let mut range = KeyRange::prefix(&LIMITS);
-    if let Some(after) = after {
-        range.begin = KeyRange::single(&limit_key(LIMITS, after)).end;
-    }
-    let options = RangeOptions {
-        limit,
-        reverse: false,
-    };
-    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
-    let items = page.items.iter();
-    items
-        .map(|(key, value)| Ok((split_limit_key(LIMITS, key)?.0, decode(key, value)?)))
-        .collect()
+    TABLE
+        .list(txn, TABLE.after(after), limit, ReadMode::Snapshot)
+        .await
 }
 
 /// The value of a counter. Conflicts with nothing.
@@ -290,7 +297,8 @@ pub fn add(txn: &mut dyn Transaction, id: LimitId, counter: Counter, change: u64
 
 /// Decodes a counter: its directory, and its value if it is a part of the directory's `Amount`.
 pub(super) fn read_counter(key: &[u8], value: &[u8]) -> Result<(LimitId, Amount), MetaError> {
-    let (id, rest) = split_limit_key(COUNTER, key)?;
+    let mut rest = key.strip_prefix(&COUNTER).unwrap_or_default();
+    let id = LimitId::read(&mut rest).ok_or_else(|| bad_key(key))?;
     let number = counters::number(key, value)?;
     let part = |counter: Counter| if rest == [counter as u8] { number } else { 0 };
     let (bytes, files) = (part(Counter::Bytes), part(Counter::Files));
@@ -303,9 +311,8 @@ pub fn member_key(inode: InodeId) -> Vec<u8> {
 }
 
 /// The keys that an operation reads to add to these directories, or to take from them.
-pub fn keys_of(tops: Tops) -> Vec<Vec<u8>> {
-    let ids = LimitKind::ALL.into_iter().filter_map(|kind| tops.get(kind));
-    let keys = ids.flat_map(|id| {
+pub fn keys_of(member: &LimitMember) -> Vec<Vec<u8>> {
+    let keys = member.ids().into_iter().flat_map(|id| {
         let counters = [Counter::Bytes, Counter::Files, Counter::Turnover];
         let counters = counters.map(|counter| counter_key(id, counter));
         counters.into_iter().chain([limit_key(LIMITS, id)])
@@ -332,22 +339,34 @@ pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<LimitMem
     }
 }
 
+/// The record that decides what new entries of a directory count for. The directories that a data
+/// set has imported have none, so that of its top applies.
+pub async fn for_entries(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+) -> Result<LimitMember, MetaError> {
+    match directory.data_set {
+        Some(top) => load_member(txn, top).await,
+        None => member(txn, directory).await,
+    }
+}
+
 /// Changes the record of an inode from `old` to `new`, together with the counters and the order of
 /// uses.
 pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &LimitMember, new: &LimitMember) {
     if old == new {
         return;
     }
-    for kind in LimitKind::ALL {
-        let [before, after] = [old, new].map(|it| Some((it.tops.get(kind)?, it.amount(kind))));
-        if let Some((id, amount)) = before.filter(|_| before != after) {
-            add(txn, id, Counter::Bytes, amount.bytes.wrapping_neg());
-            add(txn, id, Counter::Files, amount.files.wrapping_neg());
-        }
-        if let Some((id, amount)) = after.filter(|_| before != after) {
-            add(txn, id, Counter::Bytes, amount.bytes);
-            add(txn, id, Counter::Files, amount.files);
-        }
+    let parts =
+        |it: &LimitMember| Vec::from_iter(it.ids().into_iter().map(|id| (id, it.amount(id.kind))));
+    let [before, after] = [old, new].map(parts);
+    for (id, amount) in before.iter().filter(|it| !after.contains(it)) {
+        add(txn, *id, Counter::Bytes, amount.bytes.wrapping_neg());
+        add(txn, *id, Counter::Files, amount.files.wrapping_neg());
+    }
+    for (id, amount) in after.iter().filter(|it| !before.contains(it)) {
+        add(txn, *id, Counter::Bytes, amount.bytes);
+        add(txn, *id, Counter::Files, amount.files);
     }
     if let Some(key) = old.use_key(inode) {
         txn.clear(&key);
@@ -355,13 +374,8 @@ pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &LimitMember, new
     if let Some(key) = new.use_key(inode) {
         txn.set(&key, b"");
     }
-    let (before, after) = (old.held_key(inode), new.held_key(inode));
-    if let Some(key) = before.filter(|key| after.as_ref() != Some(key)) {
-        txn.clear(&key);
-    }
-    if let Some(key) = after {
-        txn.set(&key, b"");
-    }
+    old.held_keys(inode).for_each(|key| txn.clear(&key));
+    new.held_keys(inode).for_each(|key| txn.set(&key, b""));
     if new.is_counted() {
         txn.set(&inode_key(MEMBER, inode), &codec::encode(new))
     } else {
@@ -370,8 +384,8 @@ pub fn replace(txn: &mut dyn Transaction, inode: InodeId, old: &LimitMember, new
 }
 
 /// Removes the counters of those directories that have neither limits nor members any more.
-pub async fn clear_unused(txn: &mut dyn Transaction, tops: Tops) -> Result<(), MetaError> {
-    for id in LimitKind::ALL.into_iter().filter_map(|kind| tops.get(kind)) {
+pub async fn clear_unused(txn: &mut dyn Transaction, old: &LimitMember) -> Result<(), MetaError> {
+    for id in old.ids() {
         if load(txn, id).await?.is_none() && counter(txn, id, Counter::Files).await? == 0 {
             let counters = KeyRange::prefix(&limit_key(COUNTER, id));
             txn.add_read_conflict(counters.clone());
@@ -384,12 +398,11 @@ pub async fn clear_unused(txn: &mut dyn Transaction, tops: Tops) -> Result<(), M
 /// Stops counting an inode that is removed. If it is a top directory, its limits end.
 pub(super) async fn forget(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
     let old = member(txn, inode).await?;
-    let own = LimitKind::ALL.map(|kind| old.tops.get(kind));
-    for id in own.into_iter().flatten().filter(|id| id.top == inode.id) {
+    for id in old.ids().into_iter().filter(|id| id.top == inode.id) {
         store(txn, id, None);
     }
     replace(txn, inode.id, &old, &LimitMember::default());
-    clear_unused(txn, old.tops).await
+    clear_unused(txn, &old).await
 }
 
 /// Counts the data that a truncate has left of a file.
@@ -413,14 +426,10 @@ pub async fn held(
 ) -> Result<Vec<InodeId>, MetaError> {
     let mut range = KeyRange::prefix(&inode_key(HELD, top));
     range.begin = KeyRange::single(&held_key(top, after)).end;
-    let options = RangeOptions {
-        limit,
-        reverse: false,
-    };
-    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
     let split = |bytes: &[u8]| Some(InodeId(key::split_u64(split_inode_key(HELD, bytes)?.1)?.0));
-    let items = page.items.iter();
     items
+        .iter()
         .map(|(key, _)| split(key).ok_or_else(|| bad_key(key)))
         .collect()
 }
@@ -436,17 +445,13 @@ pub async fn oldest(
     let mut range = KeyRange::prefix(&inode_key(LAST_USE, top));
     range.begin = use_key(top, times_ns.start, InodeId(0)).into();
     range.end = use_key(top, times_ns.end, InodeId(0)).into();
-    let options = RangeOptions {
-        limit,
-        reverse: false,
-    };
-    let page = txn.get_range(range, options, ReadMode::Snapshot).await?;
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
     let split = |bytes: &[u8]| {
         let (used_ns, rest) = key::split_u64(split_inode_key(LAST_USE, bytes)?.1)?;
         Some((used_ns, InodeId(key::split_u64(rest)?.0)))
     };
-    let items = page.items.iter();
     items
+        .iter()
         .map(|(key, _)| split(key).ok_or_else(|| bad_key(key)))
         .collect()
 }
@@ -568,7 +573,7 @@ mod tests {
     fn the_encoding_of_a_member_does_not_change() {
         // Quota 5, cache 6, length 300, 400 bytes reserved, the name `a` in directory 7, used at 8,
         // turnover 9.
-        let pinned = b"\x02\x00\x01\x05\x01\x06\xac\x02\x90\x03\x00\x00\xac\x02\x01\x07\x01a\x02\x00\x08\x09";
+        let pinned = b"\x02\x00\x01\x05\x00\x01\x06\xac\x02\x90\x03\x00\xac\x02\x01\x07\x01a\x02\x00\x08\x09";
         let member: LimitMember = codec::decode(pinned).unwrap();
         assert_eq!(LimitKind::ALL.map(|it| member.amount(it).bytes), [400, 300]);
         assert_eq!(member.names, [(InodeId(7), b"a".to_vec())]);

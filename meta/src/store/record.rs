@@ -4,27 +4,59 @@ use types::{
     codec::DecodeError,
     data_set::DataSet,
     dentry::Dentry,
-    fileset::SnapshotId,
+    fileset::{FilesetId, Policy, SnapshotId},
     id::InodeId,
     inode::Inode,
     limit::{Amount, LimitId},
+    rpc::meta::Loss,
     session::FileSession,
+    upload::Upload,
 };
 
 use super::{
     bad_key, data_set, decode, dentry, directory_times,
-    filesets::{self, cloning, past, references, snapshot, trash},
+    filesets::{
+        self,
+        cloning::{self, CLONINGS},
+        fileset::FILESETS,
+        past::{self, Saved},
+        references::{self, ReferenceHolder},
+        snapshot,
+        tasks::{self, Task},
+        trash, work,
+    },
     garbage::{self, Entry},
     idempotency, inode, lacking,
     limit::{self, LimitMember},
     lock, object, printable, protected,
     server::{counters, format, id_block, last_backup, leased, mark, process},
-    session, split_inode_key, subdirectories, unreported, upload, xattr,
+    session::{self, unreported},
+    split_inode_key, subdirectories, upload, xattr,
 };
-use crate::{
-    error::MetaError,
-    store::filesets::{past::Saved, references::ReferenceHolder},
-};
+use crate::error::MetaError;
+
+/// The prefixes of the records that are not decoded.
+const OTHER_PREFIXES: [[u8; 4]; 19] = [
+    format::KEY,
+    limit::COUNTS.prefix,
+    limit::LAST_USE,
+    limit::HELD,
+    limit::EMPTIED,
+    last_backup::KEY,
+    last_backup::START,
+    leased::PREFIX,
+    id_block::PREFIX,
+    data_set::USE,
+    object::PREFIX,
+    object::DIRECTORY,
+    object::USED,
+    upload::PREFIX,
+    upload::FILE,
+    protected::PREFIX,
+    mark::PREFIX,
+    process::PREFIX,
+    idempotency::PREFIX,
+];
 
 /// The decoded content of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +104,14 @@ pub enum Record {
     Snapshot(SnapshotId),
     /// A full clone with this top is under way.
     Cloning(InodeId),
+    /// A fileset, and its top unless it has ended.
+    Fileset(FilesetId, Option<InodeId>),
+    /// The entries of this directory may still lack this fileset.
+    Walk(FilesetId, InodeId),
+    /// Background work.
+    Task(Task),
+    /// A quota, a cache or an upload of this directory.
+    Policy(InodeId, Policy),
     /// A record that does not refer to an inode.
     Other,
 }
@@ -119,6 +159,14 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         }
         directory_times::PREFIX => Record::DirectoryTimes(inode()?),
         subdirectories::PREFIX => Record::Subdirectories(inode()?, counters::number(key, value)?),
+        lacking::PREFIX if lacking::read(key)?.1 == Loss::LostInHistory => Record::Other,
+        limit::LIMITS => {
+            let id = limit::TABLE.read(key, value)?.0;
+            Record::Policy(id.top, id.kind.into())
+        }
+        upload::PREFIX if !decode::<Upload>(key, value)?.is_data_set => {
+            Record::Policy(inode()?, Policy::Upload)
+        }
         xattr::PREFIX | lacking::PREFIX => Record::Extra(inode()?),
         lock::PREFIX => Record::Lock(inode()?),
         unreported::PREFIX => Record::Unreported(inode()?),
@@ -129,24 +177,7 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         limit::COUNTER => {
             limit::read_counter(key, value).map(|(id, part)| Record::Used(id, part))?
         }
-        format::KEY
-        | limit::LIMITS
-        | limit::LAST_USE
-        | limit::HELD
-        | limit::EMPTIED
-        | last_backup::KEY
-        | leased::PREFIX
-        | id_block::PREFIX
-        | data_set::USE
-        | object::PREFIX
-        | object::DIRECTORY
-        | object::USED
-        | upload::PREFIX
-        | upload::FILE
-        | protected::PREFIX
-        | mark::PREFIX
-        | process::PREFIX
-        | idempotency::PREFIX => Record::Other,
+        _ if OTHER_PREFIXES.contains(prefix) => Record::Other,
         _ => return read_of_fileset(*prefix, key, value),
     })
 }
@@ -167,7 +198,14 @@ fn read_of_fileset(prefix: [u8; 4], key: &[u8], value: &[u8]) -> Result<Record, 
         references::SNAPSHOTS => references::read(key)
             .map(|(number, holder)| Record::SnapshotReference(number, holder))?,
         snapshot::PREFIX => Record::Snapshot(snapshot::read(key)?),
-        cloning::PREFIX => Record::Cloning(cloning::read(key)?),
+        cloning::PREFIX => Record::Cloning(CLONINGS.read(key, value)?.0),
+        tasks::PREFIX => Record::Task(Task::read(key)?.1),
+        work::PREFIX => {
+            work::read_walk(key)?.map_or(Record::Other, |(id, it)| Record::Walk(id, it))
+        }
+        _ if prefix == FILESETS.prefix => FILESETS
+            .read(key, value)
+            .map(|(id, it)| Record::Fileset(id, it.top))?,
         _ if filesets::OTHER_PREFIXES.contains(&prefix) => Record::Other,
         _ => return Err(bad_key(key)),
     })

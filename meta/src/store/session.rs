@@ -1,10 +1,13 @@
 //! `INOS` + inode id + session id (big-endian) -> `FileSession`: a file that is open for writing, a
 //! program that runs, or a removed file that is still open.
 
+pub mod unreported;
+
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use types::{
     codec,
     id::{ClientId, InodeId, SessionId},
+    inode::{Inode, InodeData, InodeFlags},
     session::FileSession,
 };
 
@@ -125,6 +128,30 @@ pub async fn list(
 /// Decodes the value of a session's key.
 pub fn read(key: &[u8], value: &[u8]) -> Result<FileSession, MetaError> {
     decode(key, value)
+}
+
+/// Whether the chunks or the length of a file may change without a request that begins a write.
+pub(crate) async fn is_busy(txn: &mut dyn Transaction, file: &Inode) -> Result<bool, MetaError> {
+    if matches!(
+        file.data,
+        InodeData::File {
+            truncating: Some(_),
+            ..
+        }
+    ) {
+        return Ok(true);
+    }
+    Ok(file.stack().top.is_some()
+        && (file.flags.contains(InodeFlags::MAY_BE_WRITTEN) || has_writer(txn, file.id).await?))
+}
+
+/// Whether a client has the file open for writing. Conflicts when a session begins or ends.
+pub(crate) async fn has_writer(
+    txn: &mut dyn Transaction,
+    file: InodeId,
+) -> Result<bool, MetaError> {
+    let sessions = list(txn, file, ReadMode::Serializable).await?;
+    Ok(sessions.iter().any(|session| !session.runs))
 }
 
 #[cfg(test)]

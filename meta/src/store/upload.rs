@@ -12,10 +12,12 @@ use super::{
     bad_key, decode, inode_key,
     object::{keyed, range_below},
     split_inode_key,
+    table::Table,
 };
 use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"UPLD";
+const UPLOADS: Table<InodeId, Upload> = Table::new(PREFIX);
 pub(crate) const FILE: [u8; 4] = *b"UOBJ";
 
 /// Loads an upload. Conflicts when it changes.
@@ -23,15 +25,12 @@ pub async fn load(
     txn: &mut dyn Transaction,
     directory: InodeId,
 ) -> Result<Option<Upload>, MetaError> {
-    let key = inode_key(PREFIX, directory);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    UPLOADS.load(txn, directory, ReadMode::Serializable).await
 }
 
 /// Writes an upload.
 pub fn store(txn: &mut dyn Transaction, upload: &Upload) {
-    let key = inode_key(PREFIX, upload.directory);
-    txn.set(&key, &codec::encode(upload));
+    UPLOADS.store(txn, upload.directory, upload);
 }
 
 /// Removes an upload, and what is known of its files.
@@ -45,17 +44,10 @@ pub async fn clear(txn: &mut dyn Transaction, directory: InodeId) -> Result<(), 
 
 /// All uploads.
 pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<Upload>, MetaError> {
-    let (mut uploads, mut left) = (Vec::new(), Some(KeyRange::prefix(&PREFIX)));
-    while let Some(range) = left {
-        let options = RangeOptions::default();
-        let page = txn.get_range(range.clone(), options, ReadMode::Snapshot);
-        let page = page.await?;
-        for (key, value) in &page.items {
-            uploads.push(decode(key, value)?);
-        }
-        left = page.rest(&range, false);
-    }
-    Ok(uploads)
+    let all = UPLOADS
+        .all(txn, UPLOADS.after(None), ReadMode::Snapshot)
+        .await?;
+    Ok(all.into_iter().map(|(_, it)| it).collect())
 }
 
 /// Writes what was uploaded for a file.

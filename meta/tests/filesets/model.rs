@@ -444,6 +444,7 @@ impl Run {
             schedule: None,
         };
         self.filesets.set(path(&top), change).await.unwrap();
+        self.plain.with_trash.insert(self.plain.names[&top]);
         self.plain.filesets.insert(self.plain.names[&top]);
         self.real.wait(Duration::from_secs(2)).await;
         let since_ns = self.real.world.env.wall().0 - 1_000_000_000;

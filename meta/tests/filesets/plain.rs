@@ -22,6 +22,7 @@ pub(super) struct Plain {
     pub(super) names: BTreeMap<String, u32>,
     pub(super) inodes: Vec<Shown>,
     pub(super) filesets: BTreeSet<u32>,
+    pub(super) with_trash: BTreeSet<u32>,
     /// By the top of the fileset, and the name.
     pub(super) snapshots: BTreeMap<(u32, String), Tree>,
 }
@@ -105,10 +106,9 @@ impl Plain {
     /// Whether a rename would take a directory out of a fileset (protocol VO2).
     pub(super) fn leaves_fileset(&self, old: &str, new: &str) -> bool {
         let is_inside = |path, top| below(path, top).is_some_and(|rest| !rest.is_empty());
-        let mut tops = self
-            .names
-            .iter()
-            .filter(|(_, inode)| self.filesets.contains(inode));
+        let mut tops = self.names.iter().filter(|(_, inode)| {
+            self.with_trash.contains(inode) || self.snapshots.keys().any(|(top, _)| top == *inode)
+        });
         self.inodes[self.names[old] as usize].is_directory
             && tops.any(|(top, _)| is_inside(old, top) && !is_inside(new, top))
     }

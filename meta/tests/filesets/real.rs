@@ -6,27 +6,24 @@ use client::{FilesetRequest, FilesetTransport, Filesets};
 use common::{env::Mistake, shutdown::Shutdown};
 use futures::future::BoxFuture;
 use meta::{
-    background::keeper::{Keeper, KeeperTiming},
+    filesets::keeper::{Keeper, KeeperTiming},
     remote::chunks::Chunks as _,
     store::filesets::tasks::Lane,
 };
-use types::chain::Chain;
-use types::chain::ChainTarget;
-use types::id::ChainId;
-use types::id::TargetId;
-use types::rare::Rare;
-use types::routing::RoutingInfo;
-use types::version::ChainVersion;
 use types::{
+    chain::{Chain, ChainTarget},
     codec,
-    id::{InodeId, SessionId},
+    id::{ChainId, InodeId, SessionId, TargetId},
     inode::{FileKind, Inode},
+    rare::Rare,
+    routing::RoutingInfo,
     rpc::{
         Rpc as _,
         meta::{self as rpc, At, CloneRequest, Thaw, ThawRequest},
     },
     status::{Status, StatusCode},
     user::Identity,
+    version::ChainVersion,
 };
 
 use super::plain::{Shown, Tree};
@@ -130,7 +127,10 @@ impl Real {
             ContinueClone,
             ListTrash,
             RestoreTrash,
-            EmptyTrash
+            EmptyTrash,
+            ListPolicies,
+            GetOwnLimits,
+            RecordTransfer
         ))
     }
 
@@ -240,6 +240,7 @@ impl Real {
                 scan: Duration::from_secs(5),
                 delay: DELAY,
                 coded_bytes_min: 1,
+                backup_window: Duration::ZERO,
             },
             Shutdown::new(),
         );

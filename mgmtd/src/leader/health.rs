@@ -80,6 +80,15 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
         checks,
         chains,
         jobs,
+        transfers: facts
+            .filesets
+            .iter()
+            .flat_map(|it| {
+                it.transfers
+                    .iter()
+                    .map(|sent| (it.label.clone(), sent.clone()))
+            })
+            .collect(),
         meta: facts
             .reports
             .values()
@@ -525,7 +534,7 @@ impl Judge<'_> {
                 "node {node} is in maintenance for another {}",
                 text::duration(rest.as_secs())
             );
-            let remedy = format!("to end it now: penstock admin node maintenance {node} --end");
+            let remedy = format!("to end it now: penstock admin node maintenance {node} --off");
             self.add(Kind::Maintenance, format!("node {node}"), text, remedy);
         }
     }

@@ -168,6 +168,11 @@ impl Reports {
         filesets.truncate(FILESETS_MAX);
         for fileset in &mut filesets {
             cut(&mut fileset.warnings, FILESETS_MAX);
+            cut(&mut fileset.transfers, FILESETS_MAX);
+            fileset
+                .transfers
+                .iter_mut()
+                .for_each(|it| clean(&mut it.name));
             fileset
                 .warnings
                 .iter_mut()

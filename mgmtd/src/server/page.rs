@@ -133,6 +133,7 @@ fn filesets(view: &View) -> Markup {
                         td.short { "schedule: " (fileset.schedule) }
                         td.short { "only in snapshots: " (text::bytes(fileset.snapshot_bytes)) }
                         td.short { "trash: " (text::trash(fileset)) }
+                        td { @for it in &fileset.transfers { div { "sent " (text::transfer(it)) } } }
                     }
                 }
             }

@@ -122,6 +122,7 @@ pub(crate) async fn measure_files(
                     inode: meta.id.inode,
                     bytes: u64::from(length),
                     last,
+                    is_sealed: target.marker(meta.id.inode)?.is_some(),
                 }),
             }
         }

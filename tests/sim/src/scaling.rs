@@ -189,7 +189,7 @@ async fn count_rounds(
                 files: Some(1 << 30),
                 age_seconds: None,
                 path: String::new(),
-                is_complete: false,
+                ..Limits::default()
             };
             client::set_limits(
                 meta,

@@ -3,11 +3,11 @@
 import os
 import time
 
-from case import INSIDE, MIB, V, W, admin, end, put
+from case import INSIDE, MIB, V, W, fileset, end, put
 from suite import until
 
 os.mkdir(os.path.join(W, "cache"))
-admin("file", "set-cache", INSIDE + "/cache", "--max-bytes", "32MiB")
+fileset("set", INSIDE + "/cache", "--cache", "32MiB")
 FILES = {"config.json": 1000, "weights/0": 3 * MIB, "weights/1": 3 * MIB, "vocabulary": MIB}
 MODELS, FITTING = 10, 4
 

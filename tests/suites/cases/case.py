@@ -56,6 +56,10 @@ def admin(*words, cluster=CLUSTER):
     return run(PROGRAM, "admin", *words, "--cluster", cluster)
 
 
+def fileset(*words):
+    return run(PROGRAM, "fileset", *words, "--cluster", CLUSTER)
+
+
 def scratch():
     """A new local directory that all users can enter. tests/suites/cases/run removes it."""
     top = tempfile.mkdtemp(prefix="case.")
@@ -95,7 +99,7 @@ def server_of(process):
 def quota(mib):
     """A new directory with a quota, through both mounts."""
     os.mkdir(os.path.join(W, "team"))
-    admin("quota", "set", INSIDE + "/team", "--bytes", f"{mib}MiB", "--files", "100000")
+    fileset("set", INSIDE + "/team", "--max-bytes", f"{mib}MiB", "--max-files", "100000")
     return os.path.join(W, "team"), os.path.join(V, "team")
 
 

@@ -60,6 +60,6 @@ used() { penstock admin disk list --json | python3 -c 'import json, sys; print(s
 # Compares two trees with their links, attributes and times.
 same() {
   local differences
-  differences=$(rsync -naHAXci --delete "$1/" "$2/")
+  differences=$(rsync -naHAXci --delete --exclude=/.penstock-copy "$1/" "$2/")
   [ -z "$differences" ] || wrong "$1 and $2 differ: $differences"
 }

@@ -1,4 +1,5 @@
 """Three users change their homes through random mounts, and take and restore snapshots, while servers and mounts are killed.
+One mount has the key of a tree. Root changes quotas, caches and erasure coding, makes backups, and fills the disks.
 
 The model is a local directory, in which snapshots and clones are plain copies. Each system call must have the same result in both. Each tree that a command
 has made is compared at once, and all trees and quotas every 100 steps.
@@ -15,7 +16,7 @@ import subprocess
 from datetime import datetime, timezone
 from pathlib import Path
 
-from suite import IS_LONG, PROGRAM, SEED, admin, penstock, run, until, works
+from suite import IS_LONG, PROGRAM, SEED, admin, fileset, penstock, run, until, works
 
 STEPS = int(os.environ.get("SUITE_STEPS", 100_000 if IS_LONG else 2000))
 USERS = [1000, 1001, 1002]
@@ -24,6 +25,8 @@ CHUNK = 64 << 10
 COPIES_MAX = 4
 MODEL = Path("model").absolute()
 MOUNTS = [Path(name).absolute() for name in ["mnt", "second", "third"]]
+# Its key reaches only /home, and cannot act as root.
+TENANT = Path("tenant").absolute()
 NUMBERS = itertools.count()
 
 
@@ -64,12 +67,12 @@ class User:
         for root in MODEL, MOUNTS[0]:
             (root / self.work).mkdir(parents=True)
             run("chown", "-R", f"{number}:{number}", root / self.top)
-        admin("quota", "set", f"/{self.top}", "--bytes", "10GiB")
+        fileset("set", f"/{self.top}", "--max-bytes", "10GiB")
 
     def command(self, *words):
         words = ["penstock", *map(str, words), "--json"]
         print(self.number, words)
-        done = subprocess.run(words, cwd=random.choice(MOUNTS), user=self.number, group=self.number, extra_groups=[], capture_output=True)
+        done = subprocess.run(words, cwd=random.choice([*MOUNTS, TENANT]), user=self.number, group=self.number, extra_groups=[], capture_output=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -77,7 +80,7 @@ class User:
         """Runs a function of the top directory in the model and in a mount."""
         results = []
         os.setegid(self.number), os.seteuid(self.number)
-        for root in MODEL, random.choice(MOUNTS):
+        for root in MODEL, random.choice([*MOUNTS, TENANT]):
             try:
                 action(root)
                 results.append("no error")
@@ -141,7 +144,9 @@ class User:
 
     def clone(self):
         name, clone, is_full = random.choice([None, *self.snapshots]), self.top / f"clone-{next(NUMBERS)}", random.random() < 0.5
-        self.command("clone", self.work / ".snapshots" / name if name else self.work, clone, *["--full"] * is_full)
+        source = self.work / ".snapshots" / name if name else self.work
+        # In a quota, only root makes lazy clones.
+        self.command("clone", source, clone) if is_full else penstock("clone", MOUNTS[0] / source, MOUNTS[0] / clone)
         run("cp", "-a", *["--no-preserve=links"] * (not is_full), self.snapshots.get(name, MODEL / self.work), MODEL / clone)
         for old in self.clones()[:-2]:
             self.in_both(lambda root: shutil.rmtree(root / old))
@@ -154,13 +159,55 @@ class User:
             self.command("trash", "restore", path, "--since", since)
             compare(self.work)
 
+    def restore_beside_a_writer(self):
+        path = self.work / "open"
+        with open(random.choice(MOUNTS) / path, "wb", buffering=0) as file:
+            file.write(b"before")
+            assert not works("snapshot", "restore", random.choice(MOUNTS) / self.work, random.choice(list(self.snapshots)))
+            file.write(b" after")
+        assert (random.choice(MOUNTS) / path).read_bytes() == b"before after"
+        os.unlink(MOUNTS[0] / path)
+        compare(self.work)
+
+    def change_policy(self):
+        work, cache = MOUNTS[0] / self.work, MOUNTS[0] / self.top / "cache"
+        fileset("set", random.choice([work, MOUNTS[0] / "home"]), "--max-files", random.choice(["off", 10**6]))
+        fileset("set", work, "--table", random.choice([1, 2]), "--after", "1s")
+        assert not works("fileset", "set", MOUNTS[0] / self.top, "--cache", "1GiB", "--include-existing")
+        self.in_both(lambda root: os.makedirs(root / self.top / "cache", exist_ok=True))
+        fileset("set", cache, "--cache", "1GiB")
+        self.in_both(lambda root: write(root / self.top / "cache/file", 0, b"cached"))
+        fileset("set", cache, "--cache", "off")
+        self.in_both(lambda root: os.rename(root / self.top / "cache/file", root / self.work / "cached"))
+
+    def send(self):
+        penstock("snapshot", "send", random.choice(MOUNTS) / "home", "far", "--", "penstock-rsync", "far")
+        compare(self.top, Path("far") / str(self.number))
+
     def check(self):
         compare(self.top)
         for name, copy in self.snapshots.items():
             compare(self.work / ".snapshots" / name, copy)
-        count = len(set(run("find", MODEL / self.top, "-printf", "%i\n").split()))
-        used = lambda: next(it["used"]["files"] for it in admin("quota", "list") if it["limits"]["path"] == f"/{self.top}")  # noqa: E731
-        until(f"the quota of {self.top} to count {count} files", lambda: used() == count, pause=0.2)
+        inodes = [line.split() for line in set(run("find", MOUNTS[0] / self.top, "-printf", "%i %b\n").splitlines())]
+        blocks = sum(int(it[1]) for it in inodes)
+
+        def is_counted():
+            used = fileset("show", MOUNTS[0] / self.top)["quota"]["used"]
+            # stat(2) rounds each file up to a block.
+            return used["files"] == len(inodes) and 0 <= 512 * blocks - used["bytes"] <= 512 * len(inodes)
+
+        until(f"the quota of {self.top} to count {len(inodes)} files with {blocks} blocks", is_counted, pause=0.2)
+
+
+def fill_disks(users):
+    """All can still be read on full disks."""
+    filler = MOUNTS[0] / "filler"
+    full = subprocess.run(["dd", "if=/dev/zero", f"of={filler}", "bs=1M", "count=2048", "conv=fsync"], capture_output=True)
+    assert b"No space" in full.stderr, full.stderr
+    for user in users:
+        user.check()
+    filler.unlink()
+    until("free space", lambda: all(it["used_bytes"] < 0.8 * it["capacity_bytes"] for it in admin("disk", "list")), pause=1)
 
 
 def kill(mounts):
@@ -177,23 +224,36 @@ def kill(mounts):
 def main():
     random.seed(SEED)
     os.setgroups([])
-    penstock("dev", "up", "--mount", MOUNTS[0], "--kv", os.environ["STORE"], "--meta", 2, "--storage", 2, "--replicas", 2, "--timeout", 120)
+    up = ["dev", "up", "--mount", MOUNTS[0], "--kv", os.environ["STORE"], "--meta", 2, "--storage", 3, "--replicas", 2, "--timeout", 120]
+    penstock(*up), penstock("dev", "down")
+    for role, key, value in ("storage", "capacity_bytes", 256 << 20), ("meta", "cleanup_delay_s", 5), ("meta", "coded_bytes_min", CHUNK), ("meta", "backup_window_s", 20):
+        run("sed", "-i", "-e", f"1i {key} = {value}", "-e", f"/^{key} =/d", *Path("data").glob(f"{role}-*/config.toml"))
+    penstock(*up)
+    admin("chain", "create", "--code", "2+1", "--table", 2)
+    admin("tree", "create", "/home")
+    admin("access", "create", "tenant", "tenant.toml", "--tree", "/home")
     mounts = []
-    for point in MOUNTS[1:]:
-        point.mkdir()
-        mounts.append(subprocess.Popen([PROGRAM, "mount", "--foreground", point], stdout=subprocess.PIPE, stderr=open(f"{point}.log", "w")))
+    for point, *options in [MOUNTS[1]], [MOUNTS[2]], [TENANT / "home", "--cluster", "tenant.toml"]:
+        point.mkdir(parents=True)
+        mounts.append(subprocess.Popen([PROGRAM, "mount", "--foreground", point, *options], stdout=subprocess.PIPE, stderr=open(f"{point}.log", "w")))
         assert mounts[-1].stdout.readline() == b"ready\n"
-    admin("file", "set-layout", "/", "--chunk-size", CHUNK)
+    admin("file", "set-layout", "/home", "--chunk-size", CHUNK)
     users = [User(number) for number in USERS]
-    penstock("fileset", "set", MOUNTS[0] / "home", "--trash", "1h")
+    penstock("fileset", "set", MOUNTS[0] / "home", "--trash", "1min")
     for user in users:
         user.snapshot()
     weights = {User.change: 85, User.snapshot: 5, User.diff: 2, User.restore: 3, User.clone: 2, User.remove_and_undo: 3}
+    weights |= {User.change_policy: 1, User.send: 0.5, User.restore_beside_a_writer: 0.1}
     for step in range(1, STEPS + 1):
         print(f"seed {SEED}, step {step}:", end=" ", flush=True)
         random.choices(list(weights), weights.values())[0](random.choice(users))
         if random.random() < 0.003:
             kill(mounts)
+        if step % 500 == 250 and os.environ["STORE"] == "chains":
+            assert admin("backup", "create", "backup")["problems"] == 0
+            shutil.rmtree("backup")
+        if step % 5000 == 1000:
+            fill_disks(users)
         for user in users if step % 100 == 0 else []:
             user.check()
     until("a healthy cluster", lambda: works("status"), pause=1)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from plugin import EPHEMERAL, GIB, MIB, MULTI_NODE_READER_ONLY, Refused, capability, refused
-from suite import PROGRAM, admin, run, seconds, until
+from suite import PROGRAM, admin, fileset, run, seconds, until
 from world import Node, World, fails_with
 
 INVALID = "INVALID_ARGUMENT"
@@ -291,7 +291,7 @@ def test_a_cache_removes_old_files(world):
         (target / str(number)).write_bytes(bytes(MIB))
     assert (target / "59").exists() and not (target / "0").exists()
     world.csi.expand("cache", 100 * MIB)
-    assert [it["limits"]["bytes"] for it in admin("file", "caches")] == [90 * MIB]
+    assert [it["limits"]["bytes"] for it in fileset("list", "--caches")] == [90 * MIB]
 
 
 def test_fs_group_changes_one_directory(world):

@@ -209,9 +209,9 @@ def test_a_restricted_pod_reads_through_rings(world):
     apply("kind: PersistentVolumeClaim")
     apply("kind: Pod")
     assert until_ended(world, "train") == "the first sample\n"
-    assert "jobs/data" in documented(world, "quota list")
+    assert "jobs/data" in documented(world, "fileset list --quotas")
     documented(world, "patch pvc")
-    wait(world, "the larger quota", lambda: admin(world, "admin quota list")[0]["limits"]["bytes"] == 2 << 40)
+    wait(world, "the larger quota", lambda: admin(world, "fileset list --quotas")[0]["limits"]["bytes"] == 2 << 40)
     assert job(world, "look", "df --output=size -BG /data | tail -1; stat -c %g /data").split() == ["2048G", "2000"]
     volume = api("/api/v1/namespaces/jobs/persistentvolumeclaims/data")["spec"]["volumeName"]
     assert f"only /kubernetes/claims/{volume}" in documented(world, "--tree /kubernetes/claims/", VOLUME=volume)
@@ -258,7 +258,7 @@ def test_a_second_installation_has_only_the_driver(world):
     apply("kind: PersistentVolumeClaim", name="of-team", storageClassName="team")
     assert job(world, "team", "ls /data; echo written >/data/file; cat /data/file", "of-team") == "written\n"
     shell(world, "kubectl -n jobs delete pvc of-team")
-    wait(world, "the removal", lambda: [it["limits"]["path"] for it in admin(world, "admin quota list")] == ["jobs/data"])
+    wait(world, "the removal", lambda: [it["limits"]["path"] for it in admin(world, "fileset list --quotas")] == ["jobs/data"])
     shell(world, "helm uninstall team -n team")
     wait(world, "the end of its pods", lambda: not api("/api/v1/namespaces/team/pods")["items"])
 
@@ -294,7 +294,7 @@ def test_an_empty_volume_of_the_first_manager_makes_no_second_cluster(world):
     assert len(admin(world, "admin manager list")) == 3
     setup = world.kubelet.find("penstock-mgmtd-0").containers["setup"].log
     wait(world, "the setup", lambda: "nothing is missing" in setup.read_text())
-    assert secrets()["penstock-key"]["metadata"]["annotations"] == cluster and len(admin(world, "admin quota list", "penstock-mgmtd-0")) == 1
+    assert secrets()["penstock-key"]["metadata"]["annotations"] == cluster and len(admin(world, "fileset list --quotas", "penstock-mgmtd-0")) == 1
     assert job(world, "still", "cat /data/sample") == "the first sample\n"
 
 

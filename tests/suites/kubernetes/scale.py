@@ -3,7 +3,7 @@
 import os
 from statistics import median
 
-from suite import admin, seconds, until
+from suite import fileset, seconds, until
 from world import Node, World
 
 CLAIMS, PUBLISHED = 10_000, 1_000
@@ -33,7 +33,7 @@ def test_claims_are_quick_and_leave_nothing(world):
         (target / "name").write_text(name)
     assert len({target.stat().st_dev for target in targets.values()}) == 1
     assert all((world.top / "claims" / name / "name").read_text() == name for name in targets)
-    limited = milliseconds(admin, "quota", "set", f"/kubernetes/claims/{names[-1]}", "--files", "5")
+    limited = milliseconds(fileset, "set", f"/kubernetes/claims/{names[-1]}", "--max-files", "5")
     unpublished = [milliseconds(node.csi.unpublish, *it) for it in targets.items()]
     deleted = [milliseconds(world.csi.delete, name) for name in names]
     until("the collector", lambda: inodes() == before, 600, pause=1)
@@ -44,4 +44,4 @@ def test_claims_are_quick_and_leave_nothing(world):
         print(f"{name:20} median {median(times):5.2f} ms, 99th percentile {sorted(times)[len(times) * 99 // 100]:6.2f} ms")
     # Times are goals, so they fail no test.
     verdict = "met" if median(created) < 10 and last <= 1.5 * first else "MISSED"
-    return f"first thousand {first:.2f} ms, last {last:.2f} ms, goal {verdict}; `quota set` {limited:.0f} ms"
+    return f"first thousand {first:.2f} ms, last {last:.2f} ms, goal {verdict}; `fileset set` {limited:.0f} ms"

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from plugin import EPHEMERAL, Plugin
-from suite import PROGRAM, TOP, admin, run, start_cluster, until
+from suite import PROGRAM, TOP, admin, fileset, run, start_cluster, until
 
 DRIVER = Path(PROGRAM).with_name("penstock-csi")
 TOOLS = Path(os.environ["SUITE_TOOLS"])
@@ -136,4 +136,4 @@ class World:
         return pod, Plugin(socket)
 
     def quotas(self):
-        return {it["limits"]["path"]: it["limits"] for it in admin("quota", "list")}
+        return {it["limits"]["path"]: it["limits"] for it in fileset("list", "--quotas")}

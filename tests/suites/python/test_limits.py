@@ -25,7 +25,7 @@ def command(*words):
 
 
 def cache_of(directory):
-    caches = json.loads(command("admin", "file", "caches", "--json"))
+    caches = json.loads(command("fileset", "list", "--caches", "--json"))
     return next(cache for cache in caches if cache["limits"]["path"] == directory)
 
 
@@ -97,7 +97,7 @@ def test_tr6_a_value_is_missing_while_its_storage_nodes_are_gone(local_namespace
 
 
 def test_qu3_the_wheel_and_rings_get_edquot(client, directory, mounted):
-    command("admin", "quota", "set", directory, "--bytes", "8MiB")
+    command("fileset", "set", directory, "--max-bytes", "8MiB")
     with pytest.raises(OSError) as refused, client.open(f"{directory}/large", "wb") as file:
         for _ in range(9):
             file.write(bytes(MIB))
@@ -120,7 +120,7 @@ def test_qu3_the_wheel_and_rings_get_edquot(client, directory, mounted):
 
 def test_qu3_a_file_that_leaves_a_quota_does_not_lift_it_for_others(client, directory, mounted):
     client.mkdir(f"{directory}/quota")
-    command("admin", "quota", "set", f"{directory}/quota", "--bytes", "1MiB")
+    command("fileset", "set", f"{directory}/quota", "--max-bytes", "1MiB")
     client.set_cache(f"{directory}/cache", max_bytes=LIMIT)
     with open(mounted / "quota/leaves", "wb", 0) as leaves, open(mounted / "quota/stays", "wb", 0) as stays:
         os.rename(mounted / "quota/leaves", mounted / "cache/left")
@@ -132,7 +132,7 @@ def test_qu3_a_file_that_leaves_a_quota_does_not_lift_it_for_others(client, dire
 
 
 def test_qu2_a_store_uses_the_last_files_of_a_quota(directory):
-    command("admin", "quota", "set", directory, "--files", "4")
+    command("fileset", "set", directory, "--max-files", "4")
     with Store(directory) as store:
         assert [store.set([key], [b"value"]) for key in "abcd"] == [[True], [True], [True], [False]]
 

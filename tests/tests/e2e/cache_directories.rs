@@ -10,7 +10,7 @@ use std::{
 
 use tests::{cluster::Cluster, second_mount::SecondMount, wait};
 
-use super::{grants::admin, limits::first};
+use super::limits::{fileset, first};
 
 const KIB: usize = 1 << 10;
 const LIMIT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ fn with_cache() -> (Cluster, PathBuf) {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let cache = cluster.mount().join("cache");
     fs::create_dir(&cache).expect("a directory can be made");
-    admin(&cluster, "file set-cache /cache --max-bytes 1MiB").expect_ok("set-cache");
+    fileset(&cluster, "set /cache --cache 1MiB").expect_ok("fileset set");
     (cluster, cache)
 }
 
@@ -90,7 +90,7 @@ fn renamed_directories_go_as_a_whole_and_what_is_open_or_locked_stays() {
         assert!(is_whole || !there.join(model).exists(), "{model}");
     }
     drop(held);
-    admin(&cluster, "file set-cache /cache --max-bytes 1").expect_ok("set-cache");
+    fileset(&cluster, "set /cache --cache 1").expect_ok("fileset set");
     left.iter().for_each(|name| until_gone(&there.join(name)));
 }
 
@@ -109,14 +109,14 @@ fn files_can_be_linked_out_of_a_cache_and_get_no_second_name_in_it() {
     // A file whose close is still in the background stays (TR6), and the next one goes instead. So
     // only the number is certain.
     let left = wait::until("three files are counted and left", LIMIT, || {
-        let used = first(&cluster, "file caches")["used"]["bytes"].clone();
+        let used = first(&cluster, "list --caches")["used"]["bytes"].clone();
         match names(&cache) {
             left if left.len() == 3 && used == 900 * KIB => Ok(left),
             left => Err(format!("{left:?} count with {used} bytes")),
         }
     });
     fs::remove_file(cache.join(&left[0])).expect("a file can be removed");
-    assert_eq!(first(&cluster, "file caches")["used"]["bytes"], 600 * KIB);
+    assert_eq!(first(&cluster, "list --caches")["used"]["bytes"], 600 * KIB);
     for number in 0..9 {
         assert!(fs::read(outside(number)).expect("the other name stays") == [7; 300 * KIB]);
     }

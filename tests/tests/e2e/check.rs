@@ -29,6 +29,7 @@ use types::{
 use super::{
     attacker::{Attacker, key_of},
     jobs::{LIMIT, admin, json},
+    limits::fileset,
 };
 
 const SHAPE: [&str; 6] = ["--storage", "2", "--replicas", "2", "--chains", "4"];
@@ -82,7 +83,7 @@ fn a_busy_cluster_has_no_findings() {
     let (cluster, is_done) = (Cluster::up(&SHAPE), AtomicBool::new(false));
     let dirs = ["one", "other"].map(|name| cluster.mount().join(name));
     fs::create_dir(&dirs[0]).expect("a directory can be made");
-    admin(&cluster, "quota set /one --bytes 1TiB").expect_ok("quota set");
+    fileset(&cluster, "set /one --max-bytes 1TiB").expect_ok("fileset set");
     let open = File::create(cluster.mount().join("removed")).expect("a file can be made");
     open.write_all_at(b"kept", 0)
         .and_then(|()| open.sync_all())
@@ -288,7 +289,7 @@ fn each_planted_damage_is_found_and_a_repair_deletes_nothing() {
             .and_then(|()| file.sync_all())
             .expect("it can be written");
     }
-    admin(&cluster, "quota set /quota --files 100").expect_ok("quota set");
+    fileset(&cluster, "set /quota --max-files 100").expect_ok("fileset set");
     // Its last files may still be closing.
     cluster.remount();
     assert_eq!(findings(&cluster, "--data"), [""; 0]);

@@ -223,7 +223,7 @@ fn the_check_names_the_file_of_a_damaged_shard() {
     );
 }
 
-/// Checks protocol RW5, EC11, LY8.
+/// Checks protocol HI8, EC11, LY8.
 #[test]
 fn a_backup_from_before_a_conversion_restores_all_files_and_no_shard_outlives_them() {
     let cluster = impatient(&["--storage", "3", "--replicas", "2"]);

@@ -53,7 +53,12 @@ fn remove_while_servers_die(cluster: &Cluster, logged_bytes: usize) {
             fs::write(directory.join(file.to_string()), [7; BYTES]).expect("a file can be written");
         }
     });
-    assert!(held(cluster).files >= files as u64);
+    wait::until("the files to be stored", LIMIT, || {
+        let held = held(cluster).files;
+        (held >= files as u64)
+            .then_some(())
+            .ok_or_else(|| format!("{held} files"))
+    });
     let full = wait::until("the files to take space", LIMIT, || {
         let used = used_bytes(cluster);
         let enough = used >= before + (files * BYTES) as u64;

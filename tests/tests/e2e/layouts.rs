@@ -60,11 +60,11 @@ fn a_directory_gives_its_layout_to_new_files_and_goes_in_one_step() {
     assert_eq!(new["length"], 300_000);
     assert_eq!(new["layout"]["chunk_size"], 65536);
     assert_eq!(new["layout"]["chains"].as_array().map(Vec::len), Some(2));
-    let reset = admin(&cluster, &["set-layout", "/data", "--reset"]);
+    let reset = admin(&cluster, &["set-layout", "/data", "--off"]);
     assert_eq!(reset["layout"], Value::Null);
 
     let wrong = cluster.command(&["admin", "file", "show", "/nowhere/data"]);
-    assert!(wrong.stderr.contains("mounted at"), "{}", wrong.stderr);
+    assert!(wrong.stderr.contains("in a mount"), "{}", wrong.stderr);
     let reader = fs::OpenOptions::new()
         .read(true)
         .custom_flags(i32::try_from(OFlags::DIRECT.bits()).expect("a flag of open(2)"))

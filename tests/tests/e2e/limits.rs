@@ -7,9 +7,11 @@ use std::{
     thread,
 };
 
-use tests::{cluster::Cluster, run, second_mount::SecondMount};
-
-use super::grants::admin;
+use tests::{
+    cluster::Cluster,
+    run::{self, Ended},
+    second_mount::SecondMount,
+};
 
 const MIB: u64 = 1 << 20;
 const LIMIT: u64 = 64 * MIB;
@@ -35,7 +37,7 @@ fn lengths(directory: &Path) -> Vec<u64> {
 
 /// The first entry of a list of quotas or caches; null if it is empty.
 pub(super) fn first(cluster: &Cluster, command: &str) -> serde_json::Value {
-    let listed = admin(cluster, &format!("{command} --json")).expect_ok(command);
+    let listed = fileset(cluster, &format!("{command} --json")).expect_ok(command);
     let all: Vec<serde_json::Value> = serde_json::from_str(&listed.stdout).expect("it prints JSON");
     all.into_iter().next().unwrap_or_default()
 }
@@ -74,7 +76,7 @@ fn four_mounts_fill_a_quota_and_do_not_exceed_it() {
     let team = cluster.mount().join("team");
     fs::create_dir(&team).expect("a directory can be made");
     fs::write(team.join("before"), [1; 1 << 20]).expect("a file can be written");
-    let set = admin(&cluster, "quota set /team --bytes 64MiB").expect_ok("quota set");
+    let set = fileset(&cluster, "set /team --max-bytes 64MiB").expect_ok("fileset set");
     assert!(
         set.stdout.contains("/team") && set.stdout.contains("1.0 MiB"),
         "{set:?}"
@@ -93,9 +95,9 @@ fn four_mounts_fill_a_quota_and_do_not_exceed_it() {
     );
     run::note(&format!("{sum} of {LIMIT} bytes were written"));
     assert!((LIMIT / 100 * 95..=LIMIT).contains(&sum), "{sum}");
-    assert_eq!(first(&cluster, "quota list")["used"]["bytes"], sum);
+    assert_eq!(first(&cluster, "list --quotas")["used"]["bytes"], sum);
 
-    admin(&cluster, &format!("quota set /team --files {}", count + 2)).expect_ok("quota set");
+    fileset(&cluster, &format!("set /team --max-files {}", count + 2)).expect_ok("fileset set");
     let shown = rustix::fs::statvfs(&team).expect("statfs works");
     assert_eq!(shown.f_blocks * shown.f_frsize, LIMIT);
     assert_eq!(shown.f_bavail, (LIMIT - sum) / shown.f_frsize);
@@ -104,9 +106,9 @@ fn four_mounts_fill_a_quota_and_do_not_exceed_it() {
     let refused = File::create(team.join("more")).expect_err("no file fits");
     assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
 
-    admin(&cluster, "quota remove /team").expect_ok("quota remove");
+    fileset(&cluster, "remove /team").expect_ok("fileset remove");
     fs::write(team.join("more"), vec![1; 8 << 20]).expect("there is no quota");
-    assert!(first(&cluster, "quota list").is_null());
+    assert!(first(&cluster, "list --quotas").is_null());
 }
 
 #[test]
@@ -118,16 +120,16 @@ fn four_mounts_fill_a_cache_ten_times_and_it_keeps_what_is_used() {
     for name in ["used", "unused"] {
         fs::write(cache.join(name), &value).expect("a file can be written");
     }
-    let set = "file set-cache /cache --max-bytes 64MiB";
-    admin(&cluster, set).expect_error(1, &["not empty", "--include-existing"]);
-    admin(&cluster, &format!("{set} --include-existing")).expect_ok("set-cache");
+    let set = "set /cache --cache 64MiB";
+    fileset(&cluster, set).expect_error(1, &["not empty", "--include-existing"]);
+    fileset(&cluster, &format!("{set} --include-existing")).expect_ok("fileset set");
     on_four_mounts(&cluster, "cache", |number, directory| {
         for round in 0..10 * LIMIT / 4 / value.len() as u64 {
             let stored = fs::write(directory.join(format!("{number}-{round}")), &value);
             stored.expect("a cache refuses nothing");
             assert!(fs::read(directory.join("used")).expect("it is kept") == value);
             if round % 64 == 16 * number {
-                let used = first(&cluster, "file caches")["used"]["bytes"].as_u64();
+                let used = first(&cluster, "list --caches")["used"]["bytes"].as_u64();
                 assert!(used.is_some_and(|used| used <= LIMIT), "{used:?}");
             }
         }
@@ -135,4 +137,11 @@ fn four_mounts_fill_a_cache_ten_times_and_it_keeps_what_is_used() {
     let sum: u64 = lengths(&cache).iter().sum();
     assert!((LIMIT / 100 * 90..=LIMIT).contains(&sum), "{sum}");
     assert!(!cache.join("unused").exists());
+}
+
+/// Runs `penstock fileset`.
+pub(super) fn fileset(cluster: &Cluster, line: &str) -> Ended {
+    cluster.command(&Vec::from_iter(
+        ["fileset"].into_iter().chain(line.split(' ')),
+    ))
 }

@@ -12,7 +12,7 @@ use std::{
 use rustix::{fs::FallocateFlags, process::Signal};
 use tests::{cluster::Cluster, process, second_mount::SecondMount, wait};
 
-use super::{grants::admin, limits::first};
+use super::limits::{fileset, first};
 
 const MIB: u64 = 1 << 20;
 
@@ -28,12 +28,12 @@ fn add_team(cluster: Cluster) -> (Cluster, PathBuf) {
 }
 
 fn set_quota(cluster: &Cluster) {
-    admin(cluster, "quota set /team --bytes 8MiB").expect_ok("quota set");
+    fileset(cluster, "set /team --max-bytes 8MiB").expect_ok("fileset set");
 }
 
 fn until_used(cluster: &Cluster, bytes: u64) {
     wait::until("the quota counts the data", Duration::from_secs(60), || {
-        let used = first(cluster, "quota list")["used"]["bytes"].as_u64();
+        let used = first(cluster, "list --quotas")["used"]["bytes"].as_u64();
         (used == Some(bytes))
             .then_some(())
             .ok_or(format!("{used:?} instead of {bytes}"))

@@ -152,9 +152,9 @@ fn a_full_quota_refuses_clones() {
     let cluster = Cluster::up(&SMALL);
     shell(&cluster.mount(), "mkdir team");
     cluster
-        .command(&["admin", "quota", "set", "/team", "--bytes", "10MiB"])
-        .expect_ok("admin quota set");
-    let script = "cd team; mkdir base; head -c 8M /dev/zero > base/file; sync base/file; penstock clone --full base one";
+        .command(&["fileset", "set", "/team", "--max-bytes", "10MiB"])
+        .expect_ok("fileset set");
+    let script = "cd team; mkdir base; head -c 8M /dev/zero > base/file; sync base/file; penstock clone base one; ls one";
     shell(&cluster.mount(), script);
     for option in ["--full", "--json"] {
         let (source, clone) = (
@@ -198,8 +198,8 @@ fn the_dashboard_and_the_status_show_a_trash_that_loses_files_early() {
     let cluster = Cluster::up(&SMALL);
     shell(&cluster.mount(), "mkdir team");
     cluster
-        .command(&["admin", "quota", "set", "/team", "--bytes", "3MiB"])
-        .expect_ok("admin quota set");
+        .command(&["fileset", "set", "/team", "--max-bytes", "3MiB"])
+        .expect_ok("fileset set");
     let expect = |text: &str| {
         wait::until(text, Duration::from_secs(90), || {
             let page = tests::metrics::get(&cluster.service("mgmtd-1").admin_address, "/")
@@ -279,7 +279,7 @@ fn clones_outlive_their_source_and_all_space_comes_back() {
     until_chunks(&cluster, empty + 2);
 }
 
-/// Checks protocol RW5.
+/// Checks protocol HI8.
 #[test]
 fn a_backup_from_before_a_merge_restores_all_files() {
     let cluster = impatient(&SMALL);

@@ -6,10 +6,7 @@ use std::{fs, os::unix::fs::chown, process::Command, time::Duration};
 use serde_json::{Value, json};
 use tests::{cluster::Cluster, metrics, process::Killed, wait};
 
-use super::{
-    health::until_check,
-    jobs::{admin, json},
-};
+use super::{health::until_check, jobs::json, limits::fileset};
 
 /// Rewrites a file again and again: its path, the bytes of each write, and the pause in seconds.
 const WRITER: &str = r"
@@ -25,7 +22,7 @@ fn top_names_the_one_of_ten_programs_that_causes_the_load() {
     let cluster = Cluster::up(&["--storage", "1"]);
     for team in ["quiet", "busy"] {
         fs::create_dir(cluster.mount().join(team)).expect("it can be made");
-        admin(&cluster, &format!("quota set /{team} --bytes 1GiB")).expect_ok("quota set");
+        fileset(&cluster, &format!("set /{team} --max-bytes 1GiB")).expect_ok("fileset set");
     }
     let programs = Vec::from_iter((0..10).map(|number| {
         let (team, load) = if number == 6 {
@@ -109,7 +106,7 @@ fn usage_is_summed_by_directory_and_user_and_a_full_quota_is_reported() {
         is_root,
         "{by_user:?}"
     );
-    admin(&cluster, "quota set /team/a --files 650").expect_ok("quota set");
+    fileset(&cluster, "set /team/a --max-files 650").expect_ok("fileset set");
     let check = until_check(&cluster, "quota-nearly-full", "warning");
     assert!(
         check["text"]

@@ -131,6 +131,7 @@ const ALLOWED: [(&str, &[&str]); 36] = [
             "role",
             "discovery",
             "client",
+            "files",
             "storage",
             "meta",
             "mgmtd",

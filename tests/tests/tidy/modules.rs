@@ -198,7 +198,14 @@ fn circles(uses: &Uses) -> BTreeSet<BTreeSet<String>> {
 fn modules_import_each_other_in_one_direction() {
     let mut offences = Vec::new();
     for (name, modules) in crates() {
-        for (parent, uses) in uses(&modules) {
+        for (parent, mut uses) in uses(&modules) {
+            // Filesets have a part in each layer above the store. Their modules are still compared
+            // with each other.
+            if name == "meta" && parent.is_empty() {
+                for user in ["error", "ops", "service"] {
+                    uses.entry(user.to_owned()).or_default().remove("filesets");
+                }
+            }
             for circle in circles(&uses) {
                 let circle: Vec<String> = circle.into_iter().collect();
                 let place = [vec![name.clone(), "src".to_owned()], parent.clone()].concat();

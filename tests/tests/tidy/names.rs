@@ -207,30 +207,31 @@ fn one_function_gives_a_name_and_one_stores_a_length() {
             "dentry::set(",
             &[
                 "filesets/fill.rs",
-                "naming.rs",
-                "trees/remove_small_tree.rs",
-                "trees/remove_tree.rs",
+                "ops/naming.rs",
+                "ops/trees/remove_small_tree.rs",
+                "ops/trees/remove_tree.rs",
             ],
         ),
-        ("dentry::store_unsaved(", &["naming.rs", "snapshots.rs"]),
-        ("counting::enter(", &["naming.rs"]),
-        ("counting::moved(", &["naming.rs"]),
-        ("length::judge(", &["resizing.rs"]),
-        ("counting::resized(", &["resizing.rs"]),
+        (
+            "dentry::store_unsaved(",
+            &["ops/naming.rs", "filesets/snapshots.rs"],
+        ),
+        ("counting::enter(", &["ops/naming.rs"]),
+        ("counting::moved(", &["ops/naming.rs"]),
+        ("length::judge(", &["ops/resizing.rs"]),
+        ("counting::resized(", &["ops/resizing.rs"]),
     ];
     let sources = files::with_extensions(&["rs"]);
-    let operations = Vec::from_iter(
-        sources
-            .iter()
-            .filter(|it| it.path.starts_with("meta/src/ops")),
-    );
+    let operations = Vec::from_iter(sources.iter().filter(|it| {
+        it.path.starts_with("meta/src/ops") || it.path.starts_with("meta/src/filesets")
+    }));
     for (call, expected) in rules {
         let callers = operations.iter().filter(|it| it.text.contains(call));
         assert_eq!(
             std::collections::BTreeSet::from_iter(callers.map(|it| it.name().to_string())),
             expected
                 .iter()
-                .map(|file| format!("meta/src/ops/{file}"))
+                .map(|file| format!("meta/src/{file}"))
                 .collect()
         );
     }

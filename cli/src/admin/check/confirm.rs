@@ -13,7 +13,7 @@ use types::{
     layout::Layout,
     node::{NodeKind, NodeStatus},
     rpc::{
-        meta::{Correction, FileState, InodeRequest, InspectFile, IsLayerUsed},
+        meta::{Correction, FileState, InodeRequest, InspectFile, IsLayerUsed, Loss},
         mgmtd::ListLeftovers,
         storage::ListTargets,
     },
@@ -142,7 +142,7 @@ async fn add_marked(client: &Client, report: &mut Report) -> anyhow::Result<()> 
     for file in lost::all(client)
         .await?
         .into_iter()
-        .filter(|it| !reported.contains(&Some(it.inode)))
+        .filter(|it| it.state == Loss::Lost && !reported.contains(&Some(it.inode)))
     {
         let text = "it is marked as lost, and cannot be read".to_owned();
         report.problems.push(Problem::new(

@@ -10,7 +10,11 @@ pub(crate) enum DatasetVerb {
     /// Make the objects of a bucket appear as files. Nothing is copied until a program reads them.
     Add(DatasetAddArgs),
     /// List all data sets: what is here, how often it was read, and what it has cost.
-    List,
+    List {
+        /// List the directories that are uploaded instead.
+        #[arg(long)]
+        uploads: bool,
+    },
     /// Show everything about a data set, also which objects have no file, and why.
     Show {
         /// A path in the data set, starting at the root of the file system.
@@ -67,8 +71,8 @@ renamed file is uploaded again under its new name.
 Examples:
   penstock admin dataset upload /checkpoints s3://lake/checkpoints
   penstock admin dataset wait /checkpoints/step-900       the last line of a job
-  penstock admin dataset uploads                          show what is in the bucket
-  penstock admin dataset upload /checkpoints --stop")]
+  penstock admin dataset list --uploads                   show what is in the bucket
+  penstock admin dataset upload /checkpoints --off")]
     Upload {
         /// The directory, starting at the root of the file system. It is created if it is missing.
         path: String,
@@ -76,11 +80,10 @@ Examples:
         #[arg(required_unless_present = "stop")]
         target: Option<String>,
         /// End the upload. The objects stay in the bucket.
-        #[arg(long, conflicts_with = "target")]
+        #[arg(long = "off", conflicts_with = "target")]
         stop: bool,
     },
-    /// List the directories that are uploaded.
-    Uploads,
+
     /// Wait until everything below a path is in the bucket. Any key that may list the files will
     /// do.
     Wait {
@@ -132,7 +135,7 @@ pub(crate) struct DatasetAddArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) table: Option<u32>,
     /// The most data that is stored here. The rest is fetched each time.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long = "max-bytes", value_name = "SIZE", value_parser = parse_size)]
     pub(crate) limit: Option<u64>,
     /// List the bucket again after this time: 30min, 1h, 1d.
     #[arg(long, value_name = "TIME", value_parser = units::parse_time)]

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::out;
 
-/// How often `--stop` looks.
+/// How often `--off` looks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// What is said about each of `Upload::left_out_keys`.
 pub(super) const LEFT_OUT: &str = "not uploaded, because it is a symbolic link or a special file";

@@ -6,7 +6,7 @@ use client::Client;
 use serde::Serialize;
 use types::{
     id::InodeId,
-    rpc::meta::{AcceptLoss, InodeRequest, ListLacking, ListLackingRequest},
+    rpc::meta::{AcceptLoss, InodeRequest, ListLacking, ListLackingRequest, Loss},
 };
 
 use super::{ask, find};
@@ -17,6 +17,21 @@ use crate::out;
 pub(crate) struct Lost {
     pub(crate) inode: InodeId,
     path: String,
+    pub(crate) state: Loss,
+}
+
+/// Names the files that can be read but may be outdated, and lost versions in snapshots.
+pub(crate) fn warn(state: Loss, path: &str) {
+    let path = path.escape_debug();
+    match state {
+        Loss::Lost => {}
+        Loss::PossiblyOutdated => out::warn(&format!(
+            "{path} is possibly outdated: it lacks what was written after it was copied, coded or put into a snapshot"
+        )),
+        Loss::LostInHistory => out::warn(&format!(
+            "a version of {path} in a snapshot or in the trash is lost"
+        )),
+    }
 }
 
 /// The files that are marked as lacking chunks.
@@ -24,8 +39,9 @@ pub(crate) async fn all(client: &Client) -> anyhow::Result<Vec<Lost>> {
     let (mut lost, mut request) = (Vec::new(), ListLackingRequest { after: None });
     loop {
         let page = ask::<ListLacking>(client, &request).await?;
-        request.after = page.files.last().map(|(inode, _)| *inode);
-        lost.extend(page.files.into_iter().map(|(inode, path)| Lost {
+        request.after = page.files.last().map(|(inode, ..)| *inode);
+        lost.extend(page.files.into_iter().map(|(inode, state, path)| Lost {
+            state,
             inode,
             path: String::from_utf8_lossy(&path).into_owned(),
         }));
@@ -49,7 +65,10 @@ pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
         );
     }
     for file in &lost {
-        out::say(&file.path);
+        match file.state {
+            Loss::Lost => out::say(&file.path),
+            state => warn(state, &file.path),
+        }
     }
     Ok(())
 }
@@ -62,6 +81,7 @@ pub(super) async fn accept(client: &Client, paths: &[String], json: bool) -> any
         let done = ask::<AcceptLoss>(client, &InodeRequest { inode }).await;
         done.with_context(|| format!("accept the loss of {path}"))?;
         accepted.push(Lost {
+            state: Loss::Lost,
             inode,
             path: path.clone(),
         });

@@ -240,6 +240,8 @@ pub(crate) struct InodeState {
     sessions: BTreeMap<SessionId, Identity>,
     /// The metadata server no longer knows the file although a session here keeps it.
     is_lost: bool,
+    /// The snapshot of the file is gone, and its id belongs to a later one (protocol HI5).
+    pub(crate) is_replaced: bool,
 }
 
 fn layers_of(inode: &Inode) -> Option<Arc<Layers>> {
@@ -274,11 +276,16 @@ impl InodeState {
             reported: 0,
             sessions: BTreeMap::new(),
             is_lost: false,
+            is_replaced: false,
         }
     }
 
     /// Takes attributes from the metadata server. Older ones than the known ones change nothing.
     pub(crate) fn learn(&mut self, inode: &Inode, since: Option<Since>) {
+        if inode.generation() != self.attributes.inode.generation() {
+            (self.is_replaced, self.attributes.since) = (true, None);
+            return;
+        }
         if inode.has_layers()
             && self
                 .layers

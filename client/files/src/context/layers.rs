@@ -46,7 +46,9 @@ impl Context {
         layers.stack().top.is_some()
             || self.cache.valid(file.inode, |known, _| layers.is_of(known)) == Some(true)
             || file.has_write_lease(self.leases())
-            || file.state.get(|it| it.attributes().inode.is_in_snapshot())
+            || file
+                .state
+                .get(|it| it.attributes().inode.is_in_snapshot() && !it.is_replaced)
             || !self.leases().are_granted() && is_recent()
             || self.env().makes_mistake(Mistake::KeepStack)
     }
@@ -73,6 +75,12 @@ impl Context {
         let (before, asked) = (file.layers(), self.env().now());
         let doubts = file.layer_state.doubts.load(Ordering::SeqCst);
         let inode = self.fetch(&Identity::of_client(), file).await?;
+        if file.state.get(|it| it.is_replaced) {
+            return Err(Status::new(
+                StatusCode::Stale,
+                "the snapshot of the file was removed",
+            ));
+        }
         file.state
             .apply(|it| it.correct_layers(before.as_ref(), &inode));
         *file.layer_state.asked.lock() = Some(asked);

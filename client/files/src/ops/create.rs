@@ -93,7 +93,12 @@ impl FileSystem {
             }
             let before = self.before_open();
             let Reply {
-                value: CreateReply { inode, directory },
+                value:
+                    CreateReply {
+                        inode,
+                        directory,
+                        reserved,
+                    },
                 since,
             } = self.ask_create(identity, &request).await?;
             let id = inode.id;
@@ -113,7 +118,9 @@ impl FileSystem {
             let opened = self.opened(identity, stored, options.access, session)?;
             self.take_write_lease(&opened, session, since);
             if let Ok(handle) = self.ctx.handles.file(opened.handle) {
-                handle.allowance.lock().directory = Some(parent);
+                self.parts
+                    .quotas
+                    .created(&handle, parent, session, reserved);
             }
             if name.is_empty()
                 && let Err(status) = self.keep_nameless(id).await
@@ -233,7 +240,9 @@ impl FileSystem {
                 session: None,
                 layout: None,
             };
-            let CreateReply { inode, directory } = self.ask_create(identity, &request).await?.value;
+            let CreateReply {
+                inode, directory, ..
+            } = self.ask_create(identity, &request).await?.value;
             let directory = directory.ok_or_else(|| {
                 let message = "the metadata server has opened a file instead of creating it";
                 Status::new(StatusCode::Internal, message)

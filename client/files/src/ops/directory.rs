@@ -16,6 +16,7 @@ use types::{
 use super::{create::NewMode, names::Changed};
 use crate::{
     FileSystem,
+    cache::Cache,
     tables::{
         dir_stream::{DOTS, DirStream, Step},
         handles::{DirHandle, HandleId},
@@ -29,6 +30,8 @@ pub struct DirEntry {
     pub name: Vec<u8>,
     /// The inode that the name leads to.
     pub inode: InodeId,
+    /// See `Inode::number`.
+    pub number: u64,
     /// What that is.
     pub kind: FileKind,
     /// The inode's attributes, if they were asked for. `.` and `..` have none, and others can have
@@ -89,10 +92,7 @@ impl FileSystem {
             let made = self
                 .add_name::<Mkdir>(identity, Name::new(parent, name), &request)
                 .await?;
-            // A new snapshot is not empty.
-            if !made.value.inode.is_in_snapshot() {
-                self.ctx.cache.names.made(made.value.inode.id, made.since);
-            }
+            self.ctx.cache.names.made(made.value.inode.id, made.since);
             Ok(made.value)
         })
     }
@@ -157,7 +157,11 @@ impl FileSystem {
             loop {
                 self.load(&handle, &mut stream, wanted, content).await?;
                 if wanted == number.max(DOTS) {
-                    entries.extend(dots(&stream).into_iter().filter(|dot| dot.next > number));
+                    entries.extend(
+                        dots(&self.ctx.cache, &stream)
+                            .into_iter()
+                            .filter(|dot| dot.next > number),
+                    );
                 }
                 let some = stream.entries(wanted).iter().take(content.entries_max());
                 let mut found = 0;
@@ -233,6 +237,10 @@ impl FileSystem {
         Ok(Some(DirEntry {
             name: entry.name.clone(),
             inode: entry.dentry.inode,
+            number: entry
+                .inode
+                .as_ref()
+                .map_or(entry.dentry.inode.0, Inode::number),
             kind: entry.dentry.kind,
             attributes,
             next,
@@ -259,10 +267,13 @@ impl FileSystem {
 }
 
 /// `.` and `..`, once a page is loaded.
-fn dots(stream: &DirStream) -> [DirEntry; 2] {
+fn dots(cache: &Cache, stream: &DirStream) -> [DirEntry; 2] {
     let dot = |name: &[u8], inode, next| DirEntry {
         name: name.to_vec(),
         inode,
+        number: cache
+            .last_known(inode, |it, _| it.number())
+            .unwrap_or(inode.0),
         kind: FileKind::Directory,
         attributes: None,
         next,

@@ -65,7 +65,10 @@ impl FileSystem {
                 ContinueClone,
                 ListTrash,
                 RestoreTrash,
-                EmptyTrash
+                EmptyTrash,
+                ListPolicies,
+                GetOwnLimits,
+                RecordTransfer
             )
         })
     }

@@ -247,6 +247,7 @@ fn files(world: &SharedWorld) -> Router<SharedWorld> {
             let mut world = world.lock();
             world.asked.push(Asked::Create);
             ready(Ok(CreateReply {
+                reserved: 0,
                 inode: world.inode(),
                 directory: (request.name == NEW).then(directory),
             }))

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     code::Code,
     id::{ChainTableId, InodeId, ids},
+    limit::LimitKind,
     namespace::inode::{FileKind, Inode},
 };
 
@@ -20,6 +21,90 @@ pub const BEFORE_RESTORE: &str = "before-restore-";
 ids! {
     /// A fileset. It comes from the inode ids, so it is never reused.
     FilesetId(u64);
+}
+
+/// What a directory can do for all that lies below it. On one directory, an earlier kind counts as
+/// the outer one (protocol HI1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Policy {
+    /// Keys can be limited to it. A claim in Kubernetes is one too.
+    Tree,
+    /// It limits bytes and files.
+    Quota,
+    /// It removes the files that are not used.
+    Cache,
+    /// It shows the objects of a bucket.
+    DataSet,
+    /// Its files are copied to a bucket.
+    Upload,
+    /// It has snapshots, a trash or a table for erasure coding, or is a clone.
+    History,
+}
+
+impl Policy {
+    /// All kinds, in their order.
+    pub const ALL: [Self; 6] = [
+        Self::Tree,
+        Self::Quota,
+        Self::Cache,
+        Self::DataSet,
+        Self::Upload,
+        Self::History,
+    ];
+}
+
+impl From<LimitKind> for Policy {
+    fn from(kind: LimitKind) -> Self {
+        match kind {
+            LimitKind::Quota => Self::Quota,
+            LimitKind::Cache => Self::Cache,
+        }
+    }
+}
+
+impl fmt::Display for Policy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tree => "a tree",
+            Self::Quota => "a quota",
+            Self::Cache => "a cache",
+            Self::DataSet => "a data set",
+            Self::Upload => "an upload",
+            Self::History => "snapshots, a clone, a trash or erasure coding",
+        })
+    }
+}
+
+/// The state of a regular copy of a fileset to another site (protocol CP4).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The name that the user has given to the destination.
+    pub name: String,
+    /// The user who runs it (`Identity::author`). The server sets this.
+    pub user: u32,
+    /// The number of the snapshot that the destination has.
+    pub base: Option<u64>,
+    /// The number of a newer snapshot, of which it may have a part.
+    pub pending: Option<u64>,
+    /// When the base was taken, or the first attempt began, in nanoseconds since 1970.
+    pub since_ns: u64,
+    /// The expected seconds between two runs. 0: no warnings
+    pub every_seconds: u64,
+}
+
+impl Transfer {
+    /// Whether a destination can have this name: up to 64 letters, digits, `-` and `_`.
+    pub fn is_name(name: &str) -> bool {
+        (1..=64).contains(&name.len())
+            && name
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+    }
+
+    /// The seconds since `since_ns`.
+    pub fn age_seconds(&self, now_ns: u64) -> u64 {
+        now_ns.saturating_sub(self.since_ns) / 1_000_000_000
+    }
 }
 
 /// The filesets of an inode, and which of their snapshots have it (protocol VO2).
@@ -167,14 +252,23 @@ pub struct FilesetInfo {
     pub is_complete: bool,
     /// What is wrong, for people.
     pub warnings: Vec<String>,
+    /// How many removed snapshots keep their space, because programs have their files open.
+    pub open_snapshots: u64,
+    /// Its copies at other sites.
+    pub transfers: Vec<Transfer>,
 }
 
 impl FilesetInfo {
-    /// Sorts the filesets with warnings first, and then those whose snapshots and trash keep the
-    /// most data.
+    /// Sorts the filesets with warnings first, then those with copies, and then those whose
+    /// snapshots and trash keep the most data.
     pub fn rank(&self) -> impl Ord + use<> {
         let kept = self.snapshot_bytes.saturating_add(self.trash_bytes);
-        (self.warnings.is_empty(), std::cmp::Reverse(kept), self.id)
+        (
+            self.warnings.is_empty(),
+            self.transfers.is_empty(),
+            std::cmp::Reverse(kept),
+            self.id,
+        )
     }
 }
 

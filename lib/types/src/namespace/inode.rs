@@ -253,6 +253,8 @@ impl InodeFlags {
     pub const MAY_BE_WRITTEN: Self = Self(128);
     /// The inode is `.snapshots` or lies below it, so programs cannot change it (protocol SN8).
     pub const IN_SNAPSHOT: Self = Self(256);
+    /// The directory, or one below it, has a policy or has had one (protocol HI1).
+    pub const HAS_POLICIES: Self = Self(512);
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {
@@ -453,6 +455,20 @@ impl Inode {
     /// See `InodeFlags::IN_SNAPSHOT`.
     pub fn is_in_snapshot(&self) -> bool {
         self.flags.contains(InodeFlags::IN_SNAPSHOT)
+    }
+
+    /// The inode number for stat(2). In snapshots it is not the id, so that incremental backups
+    /// recognise unchanged files.
+    pub fn number(&self) -> u64 {
+        self.rare.number.unwrap_or(self.id.0)
+    }
+
+    /// The parent of a directory, unless it is the root.
+    pub fn parent(&self) -> Option<InodeId> {
+        match self.data {
+            InodeData::Directory { parent, .. } if parent != self.id => Some(parent),
+            _ => None,
+        }
     }
 
     /// See `RareInode::generation`.

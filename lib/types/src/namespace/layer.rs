@@ -97,6 +97,12 @@ impl Stack {
         self.top.map(|top| (top, layout)).into_iter().chain(frozen)
     }
 
+    /// Whether its layers can have bytes that the file does not show.
+    pub fn may_hide(&self) -> bool {
+        self.frozen.len() + usize::from(self.top.is_some()) > 1
+            || self.frozen.iter().any(|it| it.is_cut)
+    }
+
     /// Whether one of the layers has this id.
     pub fn has(&self, layer: InodeId) -> bool {
         self.top == Some(layer) || self.frozen.iter().any(|it| it.id == layer)

@@ -111,6 +111,18 @@ impl Fact {
         }
     }
 
+    /// The top of the snapshot in which this fact lies. Nothing there changes until the snapshot is
+    /// removed, so `Inode` of its top stands for all of it (protocol HI5).
+    pub fn snapshot_top(&self) -> Option<InodeId> {
+        match *self {
+            Self::Name(id, _) | Self::Names(id) | Self::Directory(id) | Self::Inode(id) => {
+                id.snapshot_top()
+            }
+            Self::Inodes(group) => InodeId(group.saturating_mul(NEIGHBOURS)).snapshot_top(),
+            Self::File(_) | Self::Locks(_) | Self::Written(..) | Self::Unused(..) => None,
+        }
+    }
+
     /// The unit that this fact belongs to.
     pub fn unit(&self) -> Unit {
         match *self {

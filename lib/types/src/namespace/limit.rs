@@ -29,6 +29,24 @@ pub struct LimitId {
     pub top: InodeId,
 }
 
+impl LimitId {
+    /// The quota of a directory.
+    pub fn quota(top: InodeId) -> Self {
+        Self {
+            kind: LimitKind::Quota,
+            top,
+        }
+    }
+
+    /// The cache of a directory.
+    pub fn cache(top: InodeId) -> Self {
+        Self {
+            kind: LimitKind::Cache,
+            top,
+        }
+    }
+}
+
 /// The limits of a directory. `None` means that there is no such limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
@@ -42,6 +60,8 @@ pub struct Limits {
     pub path: String,
     /// Whether everything is counted that was in the directory before it had limits.
     pub is_complete: bool,
+    /// Root has set the limits, so only root can remove them. The server sets this.
+    pub is_set_by_root: bool,
 }
 
 impl Versioned for Limits {

@@ -17,7 +17,7 @@ mod trees;
 
 use crate::{
     capability::Capability,
-    fileset::{Conversion, Destination, FilesetInfo, SnapshotInfo},
+    fileset::{Conversion, Destination, FilesetInfo, Policy, SnapshotInfo, Transfer},
     id::InodeId,
     namespace::{
         data_set::{DataSet, DataSetUse},
@@ -49,20 +49,17 @@ pub use self::{
     deferred::{DeferredAttributes, Ownership},
     files::{
         CapabilityRequest, CloseRequest, GetLockRequest, LackingReply, LayerCapabilityRequest,
-        LengthReport, ListLackingRequest, LockChange, OpenRequest, RunRequest, SetLockRequest,
-        ShareRequest, SyncRequest, ThawRequest,
+        LengthReport, ListLackingRequest, LockChange, Loss, OpenRequest, RunRequest,
+        SetLockRequest, ShareRequest, SyncRequest, ThawRequest,
     },
     filesets::{
         At, AtDirectory, CloneProgress, CloneRequest, DiffEntry, DiffPage, DiffRequest, Difference,
-        FilesetChange, FilesetPage, FilesetsRequest, PageAt, ProvideCloneRequest, RestoreAction,
-        RestoreRequest, RestoreStep, SnapshotPage, TrashPage, TrashRestored, TrashSelection,
-        TrashWanted,
+        FilesetChange, FilesetPage, FilesetsRequest, PageAt, PolicyPage, ProvideCloneRequest,
+        RestoreAction, RestoreRequest, RestoreStep, SnapshotPage, TrashPage, TrashRestored,
+        TrashSelection, TrashWanted,
     },
     leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
-    limits::{
-        CacheUse, RecountReply, RecountRequest, ReserveRequest, Reserved, SetLimitsRequest,
-        USES_MAX,
-    },
+    limits::{CacheUse, ReserveRequest, Reserved, SetLimitsRequest, USES_MAX},
     names::{
         ChangedNames, CreateReply, CreateRequest, Hold, LinkRequest, MakeNodeRequest, MkdirRequest,
         NAMES_MAX, NameRequest, NamesRequest, NewName, ReadDirEntry, ReadDirReply, ReadDirRequest,
@@ -233,18 +230,18 @@ methods! { Meta:
     /// Gives a file without a name its length and its name, and ends its session (protocol TR7).
     Publish = 72, "meta.publish", PublishRequest => ChangedNames, by CLIENTS;
     /// Sets or removes the quota of a directory (protocol QU1). Returns false if its content needs
-    /// `Recount`.
+    /// `ContinueCount`.
     SetQuota = 75, "meta.set_quota", SetLimitsRequest => bool, by ADMINS;
     /// Sets or removes the limits of a cache directory (protocol TR6). Returns false if its content
-    /// needs `Recount`. Only for its owner.
+    /// needs `ContinueCount`. Only for its owner.
     SetCache = 76, "meta.set_cache", SetLimitsRequest => bool, by CLIENTS;
-    /// Counts a page of the names in a directory for the same limits as the directory
-    /// (protocol QU4).
-    Recount = 77, "meta.recount", RecountRequest => RecountReply, by CLIENTS;
+    /// Makes one step of the count that follows when limits begin or end (protocol QU4). Returns
+    /// the names that were visited so far, or `None` at the end.
+    ContinueCount = 77, "meta.continue_count", LimitId => Option<u64>, by CLIENTS;
     /// A page of the quotas and cache directories that follow the given one. The last page is
     /// empty.
     ListLimits = 78, "meta.list_limits", Option<LimitId> => Vec<LimitedDirectory>, by ADMINS;
-    /// The quota for which an inode counts.
+    /// The innermost quota of an inode, with no more free space than the outer ones have.
     GetQuota = 79, "meta.get_quota", InodeRequest => Option<LimitedDirectory>, by CLIENTS;
     /// Takes space in the quota of a file (protocol QU3). `None` if its bytes are not limited.
     Reserve = 80, "meta.reserve", ReserveRequest => Option<Reserved>, by CLIENTS;
@@ -308,8 +305,8 @@ methods! { Meta:
     DiffSnapshots = 113, "meta.diff_snapshots", At<DiffRequest> => Vec<DiffPage>, by CLIENTS;
     /// Makes a clone in a directory, or begins one that takes several steps (protocol CL1).
     BeginClone = 114, "meta.begin_clone", At<CloneRequest> => CloneProgress, by CLIENTS;
-    /// The next step of the clone with this id (protocol CL6).
-    ContinueClone = 115, "meta.continue_clone", At<InodeId> => CloneProgress, by CLIENTS;
+    /// The next step of the clone with this id (protocol CL6). With true, the clone is given up.
+    ContinueClone = 115, "meta.continue_clone", At<(InodeId, bool)> => CloneProgress, by CLIENTS;
     /// A page of what was removed from a directory (protocol TS3).
     ListTrash = 116, "meta.list_trash", At<PageAt> => TrashPage, by CLIENTS;
     /// Gives removed files and directories their names back. The reply has the entry of a single
@@ -326,4 +323,11 @@ methods! { Meta:
     GetConversion = 121, "meta.get_conversion", At<()> => Option<Conversion>, by CLIENTS;
     /// Makes the first steps of a restore, at least one, and returns their number (protocol HI3).
     RestoreSnapshot = 122, "meta.restore_snapshot", At<RestoreRequest> => usize, by CLIENTS;
+    /// The directories at or below this one that have a policy (protocol CP7). The page begins
+    /// after this position.
+    ListPolicies = 123, "meta.list_policies", At<(Policy, Vec<InodeId>)> => PolicyPage, by CLIENTS;
+    /// The quota and the cache that were set on this very directory.
+    GetOwnLimits = 124, "meta.get_own_limits", At<()> => Vec<LimitedDirectory>, by CLIENTS;
+    /// Replaces the first state of a copy at another site by the second one (protocol CP4).
+    RecordTransfer = 125, "meta.record_transfer", At<[Option<Transfer>; 2]> => Option<Transfer>, by CLIENTS;
 }

@@ -54,10 +54,10 @@ methods! { Storage:
     CheckChunks = 16, "storage.check_chunks", (ListChunksRequest, bool) => CheckChunksReply, by ADMINS;
     /// Operator to a node: the targets on its disks (CK3).
     ListTargets = 17, "storage.list_targets", () => Vec<(DiskIndex, TargetId)>, by ADMINS;
-    /// Mover to a node: how full its working disks are (DS10).
-    GetDiskUse = 18, "storage.get_disk_use", () => Vec<DiskUse>, by MOVERS;
+    /// Mover or metadata server to a node: how full its working disks are (DS10).
+    GetDiskUse = 18, "storage.get_disk_use", () => Vec<DiskUse>, by MOVERS.and(META);
     /// Metadata server to head: ends all updates of layers. Returns the last chunk of each (LY4).
-    SealLayers = 19, "storage.seal_layers", SealRequest => Vec<Option<LastChunk>>, by META;
+    SealLayers = 19, "storage.seal_layers", SealRequest => Vec<Option<LastChunk>>, by META.and(ADMINS);
     /// Member of a group to another one that serves: a page of its shards (EC8).
     ListShards = 20, "storage.list_shards", ListChunksRequest => ListChunksReply, by STORAGE;
 }
@@ -437,6 +437,8 @@ pub struct HeldOfFile {
     pub bytes: u64,
     /// The highest of them.
     pub last: LastChunk,
+    /// No program can write them any more (protocol LY4).
+    pub is_sealed: bool,
 }
 
 /// What a chain holds, ordered by file id. The first and the last file may continue in other pages.

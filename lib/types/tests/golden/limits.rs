@@ -11,12 +11,13 @@ fn limits() -> Limits {
         age_seconds: Some(7),
         path: "/k".to_owned(),
         is_complete: true,
+        is_set_by_root: false,
     }
 }
 
 #[test]
 fn limits_and_their_counters() {
-    persisted(&limits(), "010001ac02000107022f6b01");
+    persisted(&limits(), "010001ac02000107022f6b0100");
     let (kind, top) = (LimitKind::Cache, InodeId(5));
     let directory = LimitedDirectory {
         id: LimitId { kind, top },
@@ -27,7 +28,7 @@ fn limits_and_their_counters() {
         removals: 5,
         oldest_seconds: Some(6),
     };
-    on_the_wire(&directory, "010501ac02000107022f6b0101020304050106");
+    on_the_wire(&directory, "010501ac02000107022f6b010001020304050106");
     let request = meta::SetLimitsRequest {
         top,
         limits: None,
@@ -38,22 +39,7 @@ fn limits_and_their_counters() {
 
 #[test]
 fn requests_of_counted_files() {
-    let (inode, after) = (InodeId(5), b"a".to_vec());
-    let reply = meta::RecountReply {
-        names: 2,
-        directories: vec![inode],
-        last: Some(after.clone()),
-    };
-    on_the_wire(&reply, "020105010161");
-    let (kind, directory) = (LimitKind::Cache, inode);
-    on_the_wire(
-        &meta::RecountRequest {
-            kind,
-            directory,
-            after,
-        },
-        "01050161",
-    );
+    let inode = InodeId(5);
     let (session, bytes) = (SessionId(6), 300);
     on_the_wire(
         &meta::ReserveRequest {

@@ -35,7 +35,7 @@ fn rare_fields_of_inodes() {
             creator: 12,
             is_scheduled: false,
         })),
-        name_count: Some(13),
+        number: Some(13),
         trashed_ns: Some(14),
         generation: 15,
         extensions: Extensions::NONE,

@@ -8,6 +8,7 @@ use crate::{
     leases::OpenElsewhere,
     store::{
         dentry, directory_times,
+        filesets::past,
         garbage::{self, Garbage},
         inode, lacking, split_inode_key, subdirectories, xattr,
     },
@@ -18,6 +19,8 @@ use crate::{
 pub(super) struct Changes {
     /// The transaction writes anything at all.
     pub(super) writes: bool,
+    /// It saves a record for a snapshot.
+    pub(super) saves: bool,
     /// All attributes are noted as `Fact::Inode` unless their key says more.
     facts: Vec<Fact>,
     /// Whether inodes are directories.
@@ -34,6 +37,7 @@ impl Changes {
         self.queued.extend(queued.map(|entry| entry.inode));
         if let Some(value) = value {
             self.learn(key, value);
+            self.saves |= key.starts_with(&past::LIST);
         }
         if let Some(fact) = fact(key, true) {
             // Enough for most operations.
@@ -71,6 +75,10 @@ impl Changes {
         open.inspect(|open| open.drop_unknown(&mut facts));
         self.kinds.sort_unstable();
         for index in 0..facts.len() {
+            if let Some(top) = facts[index].snapshot_top() {
+                facts[index] = Fact::Inode(top);
+                continue;
+            }
             let Fact::Inode(id) = facts[index] else {
                 continue;
             };

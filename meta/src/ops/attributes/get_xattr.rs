@@ -25,7 +25,16 @@ impl Operation for GetXattr {
             Some(kind) => acl::get(&inode, kind),
             None => {
                 permission::check_xattr(ctx.identity(), &inode, &request.name, Access::READ)?;
-                store::xattr::load(txn, inode.id, &request.name).await?
+                if inode.is_in_snapshot() {
+                    let all = store::inode::view::with_extras(txn, inode.clone())
+                        .await?
+                        .xattrs;
+                    all.into_iter()
+                        .find(|(name, _)| *name == request.name)
+                        .map(|(_, value)| value)
+                } else {
+                    store::xattr::load(txn, inode.id, &request.name).await?
+                }
             }
         };
         value.ok_or(MetaError::NoAttribute { inode: inode.id })

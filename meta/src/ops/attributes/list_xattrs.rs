@@ -24,7 +24,10 @@ impl Operation for ListXattrs {
         let acls = [acl::Kind::Access, acl::Kind::Default].into_iter();
         let acls = acls.filter(|kind| acl::get(&inode, *kind).is_some());
         let acls = acls.map(|kind| kind.attribute().to_vec());
-        let found = store::xattr::list(txn, inode.id).await?.into_iter();
+        let found = store::inode::view::with_extras(txn, inode.clone())
+            .await?
+            .xattrs
+            .into_iter();
         let names = found.map(|(name, _)| name);
         let shown = names.filter(|name| permission::may_list_xattr(ctx.identity(), name));
         Ok(acls.chain(shown).collect())

@@ -16,17 +16,22 @@ use types::{
     version::TruncateVersion,
 };
 
-use crate::ops::history::writers;
 use crate::{
     error::{MetaError, Need},
+    filesets::writers,
     ops::{
         Context, Operation,
         files::open,
         resizing::{self, Resize},
     },
-    rules::{length, length::Plan, permission, permission::Access},
-    store,
-    store::garbage::{Entry, Garbage},
+    rules::{
+        length::{self, Plan},
+        permission::{self, Access},
+    },
+    store::{
+        self,
+        garbage::{Entry, Garbage},
+    },
 };
 
 #[async_trait]
@@ -232,7 +237,7 @@ async fn set_length(
 /// Whether the stored length is exact (protocol L2).
 async fn is_exact(txn: &mut dyn Transaction, inode: InodeId) -> Result<bool, MetaError> {
     let open = store::session::any(txn, inode, None).await?;
-    Ok(!open && !store::unreported::is_set(txn, inode).await?)
+    Ok(!open && !store::session::unreported::is_set(txn, inode).await?)
 }
 
 fn set_owner_and_mode(

@@ -27,7 +27,6 @@ impl Operation for ListLacking {
                 reason: "only the superuser can see the paths of all users' files",
             });
         }
-        let (files, more) = store::lacking::list(txn, request.after, LIMIT).await?;
-        Ok(LackingReply { files, more })
+        store::lacking::list(txn, request.after, LIMIT).await
     }
 }

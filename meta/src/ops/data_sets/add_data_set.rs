@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetOptions, DataSetState, Listing},
+    fileset::Policy,
     id::InodeId,
     inode::{Inode, InodeData, InodeFlags},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
@@ -15,6 +16,7 @@ use types::{
 use super::import_objects::directory_mode;
 use crate::{
     error::MetaError,
+    filesets::policies,
     ops::{Context, Operation, check_superuser, new_inode, resolve},
     rules::permission::{self, Ownership, RIGHTS_MASK},
     store,
@@ -91,6 +93,7 @@ impl Operation for AddDataSet {
         store::inode::store(txn, &directory);
         store::server::counters::count(txn, ctx.node, 1);
         store::data_set::store(txn, &set);
+        policies::begin(txn, ctx, &mut directory, Policy::DataSet).await?;
         Ok(set)
     }
 }

@@ -11,6 +11,7 @@ use types::{
 
 use crate::{
     error::MetaError,
+    filesets::limits::counting,
     ops::{Context, Operation, check_superuser, naming},
     store,
 };
@@ -99,14 +100,12 @@ async fn publish(
 ) -> Result<Result<(), String>, MetaError> {
     let mode = ReadMode::Serializable;
     let above = store::inode::load(txn, set.parent, mode).await?;
-    let is_there =
-        above.is_some_and(|above| above.kind() == FileKind::Directory && above.nlink > 0);
-    if !is_there {
+    let Some(above) = above.filter(|it| it.kind() == FileKind::Directory && it.nlink > 0) else {
         return Ok(Err(format!(
             "the directory above {} was removed meanwhile; remove the data set and add it again",
             set.path
         )));
-    }
+    };
     let name = set.name().as_bytes();
     if store::dentry::load(txn, set.parent, name, mode)
         .await?
@@ -120,6 +119,7 @@ async fn publish(
     let mut directory = store::inode::require(txn, set.directory, mode).await?;
     directory.nlink = 1;
     directory.times.changed(ctx.now_ns);
+    counting::adopt(txn, &mut directory, &above).await?;
     naming::give_imported_name(txn, ctx, &directory, set.parent, set.name());
     store::subdirectories::count(txn, set.parent, 1);
     Ok(Ok(()))

@@ -32,7 +32,8 @@ use types::{
 use super::removals::{is_uploaded, note_time, require_present};
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation, check_superuser, history::removal::Removed, names::unlink, naming},
+    filesets::removal::Removed,
+    ops::{Context, Operation, check_superuser, names::unlink, naming},
     store,
 };
 

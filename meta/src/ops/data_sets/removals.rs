@@ -7,7 +7,7 @@ use kv::{ReadMode, Transaction};
 use types::{
     data_set::{DataSet, DataSetState},
     id::InodeId,
-    inode::{FileKind, Inode, InodeData},
+    inode::{FileKind, Inode},
     rpc::meta::{
         ListRemoved, ListRemovedReply, ListUploadedRequest, ListedObject, NameRequest, Rmdir,
         Unlink, UnlinkRequest,
@@ -147,27 +147,6 @@ pub(super) async fn note_time(
             ..seen.clone()
         };
         store::upload::store_file(txn, set, &object.key, &seen);
-    }
-    Ok(())
-}
-
-/// Refuses a directory that lies in a data set which is uploaded too.
-///
-/// # Errors
-/// InvalidArgument with this reason.
-pub(crate) async fn check_outside(
-    txn: &mut dyn Transaction,
-    directory: &Inode,
-    reason: &'static str,
-) -> Result<(), MetaError> {
-    let mut inode = directory.clone();
-    while let InodeData::Directory { parent, .. } = inode.data
-        && parent != inode.id
-    {
-        inode = store::inode::require(txn, parent, ReadMode::Snapshot).await?;
-        if inode.is_replaceable() {
-            return Err(MetaError::InvalidArgument { reason });
-        }
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    fileset::Policy,
     inode::FileKind,
     rpc::meta::{
         BindUpload, BindUploadRequest, CheckUpload, CheckUploadReply, CheckUploadRequest, KeepFile,
@@ -17,7 +18,9 @@ use types::{
 use super::add_data_set::check_url;
 use crate::{
     error::MetaError,
+    filesets::policies,
     ops::{Context, Operation, check_superuser, resolve},
+    rules::permission,
     store,
 };
 
@@ -72,8 +75,9 @@ impl Operation for BindUpload {
             }
             None => {}
         }
+        permission::check_mutable(&inode)?;
         inode.note_extras();
-        store::inode::store(txn, &inode);
+        policies::begin(txn, ctx, &mut inode, Policy::Upload).await?;
         store::upload::store(
             txn,
             &Upload {
@@ -209,7 +213,7 @@ impl Operation for CheckUpload {
             }
         }
         // The user may have no right to see the names of other files.
-        let others = "other files cannot be uploaded, and newer ones may wait for them; `penstock admin dataset uploads` names them";
+        let others = "other files cannot be uploaded, and newer ones may wait for them; `penstock admin dataset list --uploads` names them";
         let others = (!upload.problems.is_empty()).then(|| others.to_owned());
         Ok(Some(CheckUploadReply {
             arrived,

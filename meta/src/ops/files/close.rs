@@ -10,10 +10,11 @@
 
 use async_trait::async_trait;
 use common::env::Mistake;
-use kv::{ReadMode, Transaction};
+use kv::{ReadMode, Reads, Transaction};
 use types::{
     id::SessionId,
     inode::{Inode, InodeData, InodeFlags},
+    layer::Stack,
     layout::Layout,
     lease::Fact,
     rpc::meta::{Close, CloseRequest, LengthReport},
@@ -21,9 +22,9 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
+    filesets::writers,
     ops::{
         AskedChains, Context, Operation,
-        history::writers,
         resizing::{self, Resize},
         shown,
     },
@@ -32,7 +33,7 @@ use crate::{
         grant::{self, Use},
         permission::{self, Access},
     },
-    store,
+    store::{self, filesets::references},
 };
 
 #[async_trait]
@@ -49,7 +50,7 @@ impl Operation for Close {
         vec![
             store::inode::key(request.inode).to_vec(),
             store::session::key(request.inode, request.session),
-            store::unreported::key(request.inode).to_vec(),
+            store::session::unreported::key(request.inode).to_vec(),
         ]
     }
 
@@ -62,7 +63,17 @@ impl Operation for Close {
         ctx: &Context<'_>,
         request: &CloseRequest,
     ) -> Result<Inode, MetaError> {
+        if request.inode.source().is_some() {
+            return store::inode::require(txn, request.inode, ReadMode::Snapshot).await;
+        }
         let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
+        if txn.is_remote() && inode.is_counted() {
+            txn.prefetch(Reads {
+                keys: vec![store::limit::member_key(inode.id)],
+                ranges: vec![store::session::range(inode.id)],
+            })
+            .await?;
+        }
         let grant = ctx.caller.grant.as_deref();
         if grant.is_some_and(|grant| grant::check(grant, &inode, Use::Write).is_err())
             && request.length.is_some()
@@ -123,7 +134,7 @@ async fn report(
     let before = inode.clone();
     let known = ctx.session(txn, inode.id, session).await?;
     if !apply(ctx, &mut inode, ending, known.is_some())? {
-        store::unreported::set(txn, inode.id);
+        store::session::unreported::set(txn, inode.id);
     }
     count_for_limits(ctx, &mut inode, ending)?;
     store::xattr::drop_capability(txn, &inode).await?;
@@ -145,7 +156,7 @@ pub async fn end(
     let writes = found.as_ref().is_some_and(|session| !session.runs);
     let ending = match found {
         // It wrote nothing, also if its client was lost.
-        Some(session) if session.runs || inode.is_in_snapshot() => Ending::NothingWritten,
+        Some(session) if session.runs => Ending::NothingWritten,
         _ => ending,
     };
     let usable = apply(ctx, &mut inode, ending, known)?;
@@ -155,7 +166,7 @@ pub async fn end(
             store::xattr::drop_capability(txn, &inode).await?;
         }
         store::session::clear(txn, inode.id, session);
-        let unreported = store::unreported::is_set(txn, inode.id).await?;
+        let unreported = store::session::unreported::is_set(txn, inode.id).await?;
         uncertain = !usable || unreported;
     }
     let is_writer = writes || matches!(ending, Ending::Report(_));
@@ -167,7 +178,7 @@ pub async fn end(
                 if uncertain && inode.rare.trashed_ns.is_some() {
                     take_asked(ctx, &mut inode, Count::No)?;
                 }
-                store::unreported::clear(txn, inode.id);
+                store::session::unreported::clear(txn, inode.id);
                 // Readers on other clients may keep the file.
                 resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
                 ctx.discard(txn, &inode).await?;
@@ -175,17 +186,20 @@ pub async fn end(
             }
             (true, _) => {
                 take_asked(ctx, &mut inode, Count::Final(content_of(&before)))?;
-                store::unreported::clear(txn, inode.id);
+                store::session::unreported::clear(txn, inode.id);
             }
             (false, _) => {
                 if known && !usable {
-                    store::unreported::set(txn, inode.id);
+                    store::session::unreported::set(txn, inode.id);
                 }
                 count_for_limits(ctx, &mut inode, ending)?;
             }
         }
     }
     resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
+    if writes && inode.rare.layers.as_ref().is_some_and(Stack::may_hide) {
+        references::queue_merge(txn, inode.id, ctx.now_ns);
+    }
     if inode.has_filesets() {
         Box::pin(writers::update(txn, &inode)).await?;
     }

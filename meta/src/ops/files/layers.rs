@@ -1,7 +1,6 @@
 //! The requests of clients that change the stack of a file: a new top layer, and copy_file_range(2)
 //! (protocol LY6, LY11).
 
-use crate::ops::history::membership;
 use async_trait::async_trait;
 use common::env::Mistake;
 use kv::{ReadMode, Transaction};
@@ -18,19 +17,16 @@ use types::{
 use super::open;
 use crate::{
     error::{MetaError, Need},
+    filesets::{copies, limits::counting, membership, writers},
     ops::{
-        Context, Operation, Reading, counting,
-        history::writers,
+        Context, Operation, Reading,
         resizing::{self, Resize},
         shown,
     },
     rules::permission::{self, Access},
     store::{
         self,
-        filesets::{
-            references::{self, Release},
-            tasks::Task,
-        },
+        filesets::{references, tasks::Task},
     },
 };
 
@@ -76,7 +72,7 @@ impl Operation for Thaw {
                 ctx.add_task(txn, Task::Merge(file.id));
             }
             stack.top = Some(ctx.fresh);
-            references::restack(txn, &mut file, stack, Release::at(ctx.now_ns)).await?;
+            references::restack(txn, &mut file, stack, ctx.now_ns).await?;
         }
         // With a conflict, because the last session of this client may just be ended as a lost one.
         let sessions = store::session::list(txn, file.id, ReadMode::Serializable).await?;
@@ -104,8 +100,7 @@ impl Operation for ShareLayers {
         ctx: &Context<'_>,
         request: &ShareRequest,
     ) -> Result<Option<Inode>, MetaError> {
-        let source =
-            store::inode::load_unsaved(txn, request.source, ReadMode::Serializable).await?;
+        let source = copies::file(txn, request.source).await?;
         let mut file =
             store::inode::require(txn, request.destination, ReadMode::Serializable).await?;
         let session = ctx.session(txn, file.id, request.session).await?;
@@ -117,6 +112,9 @@ impl Operation for ShareLayers {
             .saturating_add(request.length)
             .min(source.length());
         if end <= request.offset || !can_share(txn, ctx, &source, &file, request.offset).await? {
+            return Ok(None);
+        }
+        if !copies::may_share(ctx, &source, end, file.uid, file.tree)? {
             return Ok(None);
         }
         // The holes of a part are not known.
@@ -149,7 +147,7 @@ impl Operation for ShareLayers {
                 lacks_seal: false,
                 ..stack
             },
-            Release::at(ctx.now_ns),
+            ctx.now_ns,
         )
         .await?;
         if let InodeData::File {
@@ -219,7 +217,7 @@ async fn can_share(
         )
         .await?;
         // A cache counts on the space that it frees.
-        if !writers.is_empty() || store::limit::member(txn, inode).await?.tops.cache.is_some() {
+        if !writers.is_empty() || store::limit::member(txn, inode).await?.cache.is_some() {
             return Ok(false);
         }
     }

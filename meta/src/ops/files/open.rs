@@ -16,12 +16,12 @@ use types::{
     session::FileSession,
 };
 
-use crate::ops::history::writers;
 use crate::{
     error::{MetaError, Need},
+    filesets::writers,
     leases::Opened,
     ops::{Context, Operation, Reading, shown},
-    rules::{permission, permission::Access},
+    rules::permission::{self, Access},
     store,
 };
 
@@ -113,8 +113,12 @@ impl Operation for Run {
         request: &RunRequest,
     ) -> Result<Inode, MetaError> {
         // The session keeps the file if it is removed, so the inode must still exist when the
-        // transaction commits.
-        let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
+        // transaction commits. In a snapshot, a file needs no session.
+        let mode = request
+            .inode
+            .source()
+            .map_or(ReadMode::Serializable, |_| ReadMode::Snapshot);
+        let inode = store::inode::require(txn, request.inode, mode).await?;
         if inode.kind() != FileKind::File {
             return Err(MetaError::InvalidArgument {
                 reason: "only files can be run",
@@ -122,6 +126,9 @@ impl Operation for Run {
         }
         permission::check(ctx.identity(), &inode, Access::EXECUTE)?;
         check_whole(txn, &inode).await?;
+        if inode.is_in_snapshot() {
+            return Ok(inode);
+        }
         // Not read with conflict, because many clients may start the same program at the same time.
         let mode = ReadMode::Snapshot;
         let writing =
@@ -187,7 +194,16 @@ pub(crate) async fn check_not_running(
 
 /// Refuses a file that has lost chunks in a restore, because they would read as zeros.
 pub(crate) async fn check_whole(txn: &mut dyn Transaction, inode: &Inode) -> Result<(), MetaError> {
-    if inode.has_extras() && store::lacking::is_set(txn, inode.id).await? {
+    let is_lacking = inode.has_extras()
+        && match inode.id.source() {
+            Some(_) => {
+                Box::pin(store::inode::view::with_extras(txn, inode.clone()))
+                    .await?
+                    .is_lacking
+            }
+            None => store::lacking::is_set(txn, inode.id).await?,
+        };
+    if is_lacking {
         return Err(MetaError::DataLost { inode: inode.id });
     }
     Ok(())

@@ -11,15 +11,15 @@ use types::{
 };
 
 use super::close::{Count, can_count, note_holes, take_asked};
-use crate::ops::history::writers;
 use crate::{
     error::MetaError,
+    filesets::writers,
     ops::{
         Context, Operation,
         resizing::{self, Resize},
         shown,
     },
-    rules::{permission, permission::Access},
+    rules::permission::{self, Access},
     store,
 };
 

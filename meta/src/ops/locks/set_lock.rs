@@ -59,7 +59,7 @@ impl Operation for SetLock {
                     let (inode, client) = (inode.id, other.client);
                     return Err(MetaError::Locked { inode, client });
                 }
-                if !inode.has_locks() {
+                if !inode.has_locks() && inode.id.source().is_none() {
                     mark(txn, inode.id).await?;
                 }
                 locks.lock(lock);

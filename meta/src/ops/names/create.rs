@@ -15,17 +15,17 @@ use types::{
     version::TruncateVersion,
 };
 
-use crate::ops::history::writers;
 use crate::{
     error::MetaError,
+    filesets::{limits::reserve, writers},
     leases::Opened,
     ops::{
         Context, Operation, Reading, files::open, naming::Naming, new_inode, new_name, resolve,
         seen_name, shown,
     },
     rules::{
-        chain_picker, permission,
-        permission::{Access, Ownership},
+        chain_picker,
+        permission::{self, Access, Ownership},
     },
     store,
 };
@@ -86,7 +86,12 @@ impl Operation for Create {
         }
         let NewName { inode, directory } =
             new_name(txn, ctx, inode, directory, name, Naming::Create).await?;
+        let reserved = match request.session.filter(|_| inode.is_counted()) {
+            Some(_) => Box::pin(reserve::first_bytes(txn, ctx, &inode)).await?,
+            None => 0,
+        };
         Ok(CreateReply {
+            reserved,
             inode,
             directory: Some(directory),
         })
@@ -114,6 +119,7 @@ async fn without_name(
         new_name(txn, ctx, inode, directory, b"", Naming::Create).await?;
     open::store_session(txn, ctx, inode.id, session);
     Ok(CreateReply {
+        reserved: 0,
         inode,
         directory: Some(directory),
     })
@@ -177,6 +183,7 @@ async fn existing(
         None => permission::check(ctx.identity(), &inode, Access::READ)?,
     }
     Ok(CreateReply {
+        reserved: 0,
         inode: shown(txn, inode).await?,
         directory: None,
     })

@@ -9,7 +9,7 @@ use types::{
 };
 
 use crate::{
-    error::MetaError,
+    error::{Border, MetaError},
     ops::{Context, Operation, naming::Naming, new_name, resolve, seen_name, shown},
     store,
 };
@@ -43,6 +43,9 @@ impl Operation for Link {
             parent,
             name,
         } = request;
+        if inode.snapshot_top().is_some() {
+            return Err(MetaError::CrossesBorder(Border::Tree));
+        }
         let inode = store::inode::require(txn, *inode, ReadMode::Serializable).await?;
         if inode.kind() == FileKind::Directory {
             return Err(MetaError::NotPermitted {
@@ -50,8 +53,8 @@ impl Operation for Link {
             });
         }
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
-        if inode.tree != directory.tree || inode.is_in_snapshot() {
-            return Err(MetaError::OtherTree);
+        if inode.tree != directory.tree {
+            return Err(MetaError::CrossesBorder(Border::Tree));
         }
         if inode.nlink == 0 {
             // A file that was opened with O_TMPFILE can get a name, and a removed one cannot. The

@@ -9,9 +9,9 @@ use types::{
     rpc::meta::{Lookup, LookupAll, NAMES_MAX, NameRequest, NamesRequest},
 };
 
-use crate::ops::history::view;
 use crate::{
     error::MetaError,
+    filesets::view,
     ops::{Context, Operation, resolve, seen_name, shown},
     store,
 };
@@ -54,12 +54,7 @@ impl Operation for Lookup {
             Some(_) => MetaError::NotImported,
             None => MetaError::NotFound { parent: *parent },
         };
-        let dentry = store::dentry::load(txn, *parent, name, ReadMode::Snapshot).await?;
-        if dentry.is_none() && directory.is_in_snapshot() {
-            Box::pin(view::check_missing(txn, &directory, &[name])).await?;
-        }
-        let dentry = dentry.ok_or(missing)?;
-        let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
+        let inode = view::lookup(txn, &directory, name).await?.ok_or(missing)?;
         shown(txn, inode).await
     }
 }
@@ -89,25 +84,14 @@ impl Operation for LookupAll {
         }
         let directory =
             resolve::directory(txn, ctx.identity(), *parent, ReadMode::Snapshot).await?;
-        let mut ids = Vec::with_capacity(names.len());
-        for name in names {
-            let dentry = store::dentry::load(txn, *parent, name, ReadMode::Snapshot).await?;
-            ids.push(dentry.map(|dentry| dentry.inode));
-        }
-        if directory.is_in_snapshot() {
-            let missing = names.iter().zip(&ids).filter(|(_, id)| id.is_none());
-            view::check_missing(
-                txn,
-                &directory,
-                &Vec::from_iter(missing.map(|(name, _)| name.as_slice())),
-            )
-            .await?;
-        }
-        store::inode::prefetch(txn, ids.iter().flatten().copied()).await?;
-        let mut found = vec![None; ids.len()];
-        for (id, found) in ids.into_iter().zip(&mut found) {
-            if let Some(id) = id {
-                let inode = store::inode::require(txn, id, ReadMode::Snapshot).await?;
+        let directory = &directory;
+        kv::rehearse(txn, names, |txn, name| {
+            Box::pin(view::lookup(txn, directory, name))
+        })
+        .await;
+        let mut found = vec![None; names.len()];
+        for (name, found) in names.iter().zip(&mut found) {
+            if let Some(inode) = view::lookup(txn, directory, name).await? {
                 *found = Some(shown(txn, inode).await?);
             }
         }

@@ -19,7 +19,8 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation, counting, resolve},
+    filesets::limits::counting,
+    ops::{Context, Operation, resolve},
     store,
 };
 

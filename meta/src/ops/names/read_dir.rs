@@ -14,11 +14,11 @@ use types::{
     rpc::meta::{ReadDir, ReadDirEntry, ReadDirReply, ReadDirRequest},
 };
 
-use crate::ops::history::view;
 use crate::{
     error::MetaError,
+    filesets::view,
     ops::{Context, Operation, Reading, shown},
-    rules::{permission, permission::Access},
+    rules::permission::{self, Access},
     store,
 };
 
@@ -52,7 +52,9 @@ impl Operation for ReadDir {
 
     fn drop_attributes(reply: &mut ReadDirReply) {
         for entry in &mut reply.entries {
-            entry.inode.take_if(|inode| inode.kind() == FileKind::File);
+            entry
+                .inode
+                .take_if(|inode| inode.kind() == FileKind::File && !inode.is_in_snapshot());
         }
     }
 
@@ -83,12 +85,14 @@ impl Operation for ReadDir {
             },
         );
         let (named, more) = view::listing(txn, &directory, &request.after, limit).await?;
-        if request.attributes && txn.is_remote() {
+        // In a snapshot, only they have the inode numbers.
+        let with_attributes = request.attributes || directory.is_in_snapshot();
+        if with_attributes && txn.is_remote() {
             txn.prefetch(keys(&named).into()).await?;
         }
         let mut entries = Vec::with_capacity(named.len());
         for (name, dentry) in named {
-            let inode = if request.attributes {
+            let inode = if with_attributes {
                 attributes(txn, dentry.inode, dentry.kind).await?
             } else {
                 None

@@ -18,17 +18,15 @@ use types::{
 
 use super::{publish::creating, rmdir, unlink};
 use crate::{
-    error::{MetaError, Need},
+    error::{Border, MetaError, Need},
+    filesets::{membership, removal::Removed},
     ops::{
         Context, Operation,
-        history::membership,
-        history::removal::Removed,
         naming::{self, Naming},
-        resolve,
-        resolve::{Found, NameLookup},
+        resolve::{self, Found, NameLookup},
         seen_change,
     },
-    rules::{permission, permission::Access},
+    rules::permission::{self, Access},
     store,
 };
 
@@ -69,6 +67,9 @@ impl Operation for Rename {
         ctx: &Context<'_>,
         request: &RenameRequest,
     ) -> Result<ChangedNames, MetaError> {
+        if request.parent.snapshot_top().is_some() && request.new_parent.snapshot_top().is_none() {
+            return Err(MetaError::CrossesBorder(Border::Tree));
+        }
         let who = ctx.identity();
         let names = [
             Name::new(request.parent, &request.name),
@@ -93,7 +94,7 @@ impl Operation for Rename {
             directory.tree != old.directory.tree
                 || old.directory.is_in_snapshot() && !directory.is_in_snapshot()
         }) {
-            return Err(MetaError::OtherTree);
+            return Err(MetaError::CrossesBorder(Border::Tree));
         }
         let uncovered = if directories.iter().any(Inode::has_filesets) {
             Box::pin(uncovered(txn, request, &old, &new)).await?
@@ -301,7 +302,7 @@ async fn exchange(
 fn check_move(who: &Identity, request: &RenameRequest, found: &Found) -> Result<(), MetaError> {
     permission::check_remove(who, &found.directory, &found.inode)?;
     if found.inode.kind() == FileKind::Directory && found.inode.is_replaceable() {
-        return Err(MetaError::HasObjects);
+        return Err(MetaError::CrossesBorder(Border::Objects));
     }
     if found.inode.kind() == FileKind::Directory && request.parent != request.new_parent {
         permission::check(who, &found.inode, Access::WRITE)?;

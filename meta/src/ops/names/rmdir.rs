@@ -13,14 +13,11 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{
-        Context, Operation,
-        history::{
-            removal::{self, Removed},
-            view,
-        },
-        naming, resolve, seen_change, snapshots,
+    filesets::{
+        removal::{self, Removed},
+        snapshots, view,
     },
+    ops::{Context, Operation, naming, resolve, seen_change},
     rules::permission,
     store,
 };

@@ -11,13 +11,13 @@ use types::{
     rpc::meta::{ChangedNames, Hold, Unlink, UnlinkRequest},
 };
 
-use crate::ops::{
-    history::removal::{self, Removed},
-    naming,
-};
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, counting, files::open, resolve, seen_change},
+    filesets::{
+        limits::counting,
+        removal::{self, Removed},
+    },
+    ops::{Context, Operation, files::open, naming, resolve, seen_change},
     rules::permission,
     store,
 };

@@ -5,6 +5,7 @@
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
+    fileset::Policy,
     id::ROOT_INODE,
     inode::Inode,
     rpc::meta::{CreateTree, InodeRequest},
@@ -12,6 +13,7 @@ use types::{
 
 use crate::{
     error::MetaError,
+    filesets::policies,
     ops::{Context, Operation, resolve, shown},
     rules::permission,
     store,
@@ -41,6 +43,7 @@ impl Operation for CreateTree {
         if inode == ROOT_INODE {
             return refused("the root directory cannot be a tree");
         }
+        policies::begin(txn, ctx, &mut top, Policy::Tree).await?;
         if top.data_set.is_some() {
             return refused("the directory belongs to a data set");
         }

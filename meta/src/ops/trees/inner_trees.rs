@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
-    fileset::FilesetId,
+    fileset::{FilesetId, Policy},
     id::InodeId,
     inode::Inode,
     limit::{LimitId, LimitKind, Limits},
@@ -21,12 +21,10 @@ use types::{
 
 use crate::{
     error::MetaError,
+    filesets::{limits::setting, membership, policies, snapshots},
     ops::{
         Context, Operation,
-        history::membership,
-        quotas::limits,
         resolve::{self, NameLookup},
-        snapshots,
     },
     rules::permission::TREE_NOTE,
     store::{self, limit},
@@ -59,7 +57,6 @@ impl Operation for ProvideTree {
                 reason: "the note is too long",
             });
         }
-        check_unlimited(txn, parent).await?;
         let top = make_top(txn, ctx, request).await?;
         let wanted = request.limits;
         let labelled = |bytes, files| Limits {
@@ -96,6 +93,7 @@ async fn make_top(
     let made = Mkdir::run(txn, ctx, &directory).await?.inode.id;
     let mut top = store::inode::require(txn, made, ReadMode::Serializable).await?;
     (top.mode, top.acls) = (request.mode & 0o7777, Acls::default());
+    policies::begin(txn, ctx, &mut top, Policy::Tree).await?;
     top.begin_tree()
         .map_err(|reason| MetaError::InvalidArgument { reason })?;
     top.note_extras();
@@ -133,7 +131,6 @@ impl Operation for RaiseLimits {
         else {
             return Ok(None);
         };
-        check_unlimited(txn, request.parent).await?;
         let wanted = request.limits;
         for (kind, bytes, files) in [
             (LimitKind::Quota, wanted.bytes, wanted.files),
@@ -191,18 +188,6 @@ pub(crate) async fn find(
     Ok(named.filter(Inode::is_top_of_tree))
 }
 
-/// An inner tree counts only for its own quota, so a client could escape the one that an operator
-/// has given to the outer tree.
-async fn check_unlimited(txn: &mut dyn Transaction, parent: InodeId) -> Result<(), MetaError> {
-    let tops = limit::load_member(txn, parent).await?.tops;
-    match (tops.quota, tops.cache) {
-        (None, None) => Ok(()),
-        _ => Err(MetaError::NotPermitted {
-            reason: "the outer tree has a quota or is a cache, and an inner tree would escape these limits",
-        }),
-    }
-}
-
 async fn set(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -215,7 +200,7 @@ async fn set(
         limits: Some(limits),
         includes_content: false,
     };
-    limits::set(txn, ctx, kind, &request).await.map(drop)
+    setting::set(txn, ctx, kind, &request).await.map(drop)
 }
 
 async fn describe(txn: &mut dyn Transaction, top: InodeId) -> Result<InnerTree, MetaError> {

@@ -15,14 +15,17 @@ use types::{
 
 use crate::{
     error::MetaError,
+    filesets::{
+        removal::{self, Removed},
+        snapshots, view,
+    },
     ops::{
         Context, Operation, batch,
-        history::removal::{self, Removed},
         names::{rmdir, unlink},
         naming,
         resolve::{self, Found},
     },
-    rules::permission,
+    rules::permission::{self, Access, STICKY},
     store::{self, dentry::Named},
 };
 
@@ -57,8 +60,13 @@ impl Operation for RemoveTree {
             inode: top,
             ..
         } = find(txn, ctx, request).await?;
-        if store::protected::any(txn).await? {
-            check_unprotected(txn, &top).await?;
+        // Nothing below may be immutable or append-only (protocol N10).
+        if store::protected::any(txn).await?
+            && check_tree(txn, ctx, &top, Checks::Flags).await?.is_none()
+        {
+            return Err(MetaError::NotPermitted {
+                reason: "the file system has immutable or append-only files, and this tree is too large to be searched for them; remove it with `rm -r`",
+            });
         }
         naming::remove_directory(txn, ctx, &directory, &request.name, top).await
     }
@@ -79,38 +87,90 @@ pub(crate) async fn find(
     Ok(found)
 }
 
-/// Checks that nothing below `top` is immutable or append-only (protocol N10). A tree that is too
-/// large for this is refused.
-async fn check_unprotected(txn: &mut dyn Transaction, top: &Inode) -> Result<(), MetaError> {
-    let (mut unchecked, mut names_left) = (vec![top.clone()], NAMES_MAX);
-    for _ in 0..=DIRECTORIES_MAX {
-        let Some(directory) = unchecked.last() else {
-            break;
+/// What has to allow the removal of each name of a tree.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checks {
+    /// Only the flags of its inode.
+    Flags,
+    /// All that `unlink` and `rmdir` check.
+    Rights,
+}
+
+/// Directories with their names.
+type Directories = Vec<(NameRequest, Inode)>;
+
+/// Checks that the caller may remove everything below `top`, and returns the directories there.
+/// `None` if the tree is too large.
+pub(super) async fn check_tree(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    top: &Inode,
+    checks: Checks,
+) -> Result<Option<Directories>, MetaError> {
+    let (mut below, mut unchecked, mut names_left) = (Vec::new(), vec![top.clone()], NAMES_MAX);
+    while let Some(directory) = unchecked.pop() {
+        if checks == Checks::Rights {
+            snapshots::release_top(txn, ctx, &directory).await?;
+        }
+        // Its owner could remove whatever it will get, so a clone is not filled for this
+        // (protocol CL3).
+        if permission::check_owner(ctx.identity(), &directory).is_err() {
+            view::check_filled(&directory)?;
+        }
+        let Some(names) = list(txn, &directory, names_left).await? else {
+            return Ok(None);
         };
-        let Some(names) = list(txn, directory, names_left).await? else {
-            break;
-        };
-        unchecked.pop();
         names_left -= names.len();
-        store::inode::prefetch(txn, names.iter().map(|(_, dentry)| dentry.inode)).await?;
-        for (_, dentry) in names {
-            let inode = store::inode::require(txn, dentry.inode, ReadMode::Snapshot).await?;
-            permission::check_unprotected(&inode)?;
-            unchecked.extend((dentry.kind == FileKind::Directory).then_some(inode));
+        let found = check_names(txn, ctx, &directory, names, checks).await?;
+        unchecked.extend(found.iter().map(|(_, inode)| inode.clone()));
+        below.extend(found);
+        if below.len() > DIRECTORIES_MAX {
+            return Ok(None);
         }
     }
-    if unchecked.is_empty() {
-        Ok(())
-    } else {
-        Err(MetaError::NotPermitted {
-            reason: "the file system has immutable or append-only files, and this tree is too large to be searched for them; remove it with `rm -r`",
-        })
+    Ok(Some(below))
+}
+
+/// Checks that the caller may list a directory and remove these names from it. Returns the
+/// directories among them.
+async fn check_names(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    names: Vec<Named>,
+    checks: Checks,
+) -> Result<Directories, MetaError> {
+    let mut directories = Vec::new();
+    if !names.is_empty() {
+        permission::check(ctx.identity(), directory, Access::READ)?;
+        permission::check(ctx.identity(), directory, Access::SEARCH)?;
+        store::inode::prefetch(txn, names.iter().map(|(_, dentry)| dentry.inode)).await?;
     }
+    for (name, dentry) in names {
+        let is_directory = dentry.kind == FileKind::Directory;
+        // The owner of a file matters only with the sticky bit. Otherwise a file that is being
+        // written causes no conflict.
+        let mode = if is_directory || directory.mode & STICKY != 0 {
+            ReadMode::Serializable
+        } else {
+            ReadMode::Snapshot
+        };
+        let inode = store::inode::require(txn, dentry.inode, mode).await?;
+        match checks {
+            Checks::Flags => permission::check_unprotected(&inode)?,
+            Checks::Rights => permission::check_remove(ctx.identity(), directory, &inode)?,
+        }
+        if is_directory {
+            let parent = directory.id;
+            directories.push((NameRequest { parent, name }, inode));
+        }
+    }
+    Ok(directories)
 }
 
 /// All names of a directory, or `None` if there are more than `limit`. Conflicts when a name
 /// changes meanwhile.
-pub(crate) async fn list(
+async fn list(
     txn: &mut dyn Transaction,
     directory: &Inode,
     limit: usize,

@@ -1,4 +1,4 @@
-//! Full clones that have no name yet, and the hard links in them and in `.snapshots`
+//! Full clones that have no name yet, and the hard links in them
 //! (protocol CL6).
 //!
 //! - `CLON` + top -> `Cloning`.
@@ -6,15 +6,17 @@
 
 use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
-use types::{
-    codec::{self, Versioned},
-    id::InodeId,
+use types::{codec::Versioned, id::InodeId};
+
+use super::keys::{key_of, range_of, split};
+use crate::{
+    error::MetaError,
+    store::table::{Table, first},
 };
 
-use super::keys::{self, first, key_of, range_of, split};
-use crate::error::MetaError;
-
 pub(in crate::store) const PREFIX: [u8; 4] = *b"CLON";
+/// The full clones that are under way, by their tops.
+pub const CLONINGS: Table<InodeId, Cloning> = Table::new(PREFIX);
 pub(in crate::store) const PARTS: [u8; 4] = *b"CLNP";
 
 /// A clone under way.
@@ -46,25 +48,10 @@ pub enum Part {
     Linked = 1,
 }
 
-/// A clone under way. Conflicts when it changes.
-pub async fn load(txn: &mut dyn Transaction, top: InodeId) -> Result<Option<Cloning>, MetaError> {
-    keys::load(txn, &key_of(PREFIX, &[top.0]), ReadMode::Serializable).await
-}
-
-/// Writes it.
-pub fn store(txn: &mut dyn Transaction, top: InodeId, cloning: &Cloning) {
-    txn.set(&key_of(PREFIX, &[top.0]), &codec::encode(cloning));
-}
-
 /// Removes all records of a top.
 pub fn clear(txn: &mut dyn Transaction, top: InodeId) {
-    txn.clear(&key_of(PREFIX, &[top.0]));
+    CLONINGS.clear(txn, top);
     txn.clear_range(range_of(PARTS, &[top.0]));
-}
-
-/// The top in a key.
-pub fn read(key: &[u8]) -> Result<InodeId, MetaError> {
-    Ok(InodeId(split::<1>(key)?.0[0]))
 }
 
 /// Writes or removes a part.

@@ -4,18 +4,13 @@
 //! It is apart from the record of the fileset, so that no operation of a program conflicts with the
 //! counting.
 
-use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
-    codec::{self, Versioned},
+    codec::Versioned,
     fileset::{Converted, Destination, FilesetId},
 };
 
-use super::{
-    fileset,
-    keys::{self, key_of},
-};
-use crate::error::MetaError;
+use crate::store::table::Table;
 
 /// The table to which the files of a fileset are converted, and the progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,20 +31,5 @@ impl Versioned for Record {
     const VERSION: u16 = 1;
 }
 
-/// The record of a fileset.
-pub async fn load(
-    txn: &mut dyn Transaction,
-    id: FilesetId,
-    mode: ReadMode,
-) -> Result<Option<Record>, MetaError> {
-    keys::load(txn, &key_of(fileset::CONVERSION, &[id.0]), mode).await
-}
-
-/// Writes or removes it.
-pub fn store(txn: &mut dyn Transaction, id: FilesetId, record: Option<&Record>) {
-    let key = key_of(fileset::CONVERSION, &[id.0]);
-    match record {
-        Some(record) => txn.set(&key, &codec::encode(record)),
-        None => txn.clear(&key),
-    }
-}
+/// The records of all filesets that have a table.
+pub const CONVERSIONS: Table<FilesetId, Record> = Table::new(*b"FTAB");

@@ -3,23 +3,22 @@
 //! - `FSTA` + fileset -> `State`: what background work has found out. No other operation conflicts
 //!   with it.
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
-    codec::{self, Versioned},
-    fileset::{FilesetId, Schedule},
+    codec::Versioned,
+    fileset::{FilesetId, Schedule, Transfer},
     id::InodeId,
 };
 
-use super::keys::{self, after, first, key_of, range_of, split};
-use crate::{error::MetaError, store::decode};
+use crate::{error::MetaError, store::table::Table};
 
-pub(in crate::store) const PREFIX: [u8; 4] = *b"FSET";
-pub(in crate::store) const STATE: [u8; 4] = *b"FSTA";
-/// See `conversion`.
-pub(in crate::store) const CONVERSION: [u8; 4] = *b"FTAB";
+/// The settings of all filesets.
+pub const FILESETS: Table<FilesetId, Fileset> = Table::new(*b"FSET");
+/// Their states. Many have none.
+pub const STATES: Table<FilesetId, State> = Table::new(*b"FSTA");
 
 /// A pause that would end later than this comes from a wrong clock, and does not count.
 const PAUSE_NS_MAX: u64 = 30_000_000_000;
@@ -33,6 +32,8 @@ pub struct Fileset {
     pub label: String,
     /// The number of its newest snapshot; 0 if it has none.
     pub newest: u64,
+    /// The number of the last snapshot that had a name, also if it is gone (protocol HI5).
+    pub last_shown: u64,
     /// Which snapshots are taken by themselves.
     pub schedule: Schedule,
     /// The user who has set the schedule. Its snapshots count as theirs.
@@ -48,6 +49,16 @@ impl Versioned for Fileset {
 }
 
 impl Fileset {
+    /// Whether it still matters to its inodes. Otherwise the record is about to be removed.
+    pub fn is_active(&self) -> bool {
+        self.top.is_some() || self.newest > 0
+    }
+
+    /// The stamp that an inode gets when it changes.
+    pub fn stamp(&self) -> u64 {
+        self.newest.max(self.last_shown)
+    }
+
     /// Whether writers have to wait.
     pub fn is_paused(&self, now_ns: u64) -> bool {
         (1..=PAUSE_NS_MAX).contains(&self.pause.end.saturating_sub(now_ns))
@@ -79,6 +90,18 @@ pub struct State {
     pub shortened_ns: u64,
     /// The time of the newest removal that the trash has dropped. 0: none
     pub dropped_ns: u64,
+    /// The quotas that count its snapshots (`kept`).
+    pub quotas: Vec<InodeId>,
+    /// How often a snapshot was taken or dropped in a quota. That spoils a measurement.
+    pub changes: u64,
+    /// At the last measurement, its snapshots kept more than one of these quotas allows.
+    pub is_above_quota: bool,
+    /// Until then, a snapshot waits for lazy clones, so new clones are full ones.
+    pub filling_until_ns: u64,
+    /// Removed snapshots by their numbers, and when a program last had one of their files open.
+    pub open_snapshots: BTreeMap<u64, u64>,
+    /// See `FilesetInfo`.
+    pub transfers: Vec<Transfer>,
 }
 
 impl Versioned for State {
@@ -87,7 +110,7 @@ impl Versioned for State {
 
 /// The record of a fileset. Conflicts when it changes.
 pub async fn load(txn: &mut dyn Transaction, id: FilesetId) -> Result<Option<Fileset>, MetaError> {
-    keys::load(txn, &key_of(PREFIX, &[id.0]), ReadMode::Serializable).await
+    FILESETS.load(txn, id, ReadMode::Serializable).await
 }
 
 /// The records of those of these filesets that exist.
@@ -96,7 +119,7 @@ pub async fn load_all(
     ids: &[FilesetId],
 ) -> Result<Vec<(FilesetId, Fileset)>, MetaError> {
     if txn.is_remote() && ids.len() > 1 {
-        let all = ids.iter().map(|id| key_of(PREFIX, &[id.0]));
+        let all = ids.iter().map(|id| FILESETS.key(*id));
         txn.prefetch(Vec::from_iter(all).into()).await?;
     }
     let mut found = Vec::new();
@@ -118,14 +141,14 @@ pub async fn newest(txn: &mut dyn Transaction, ids: &[FilesetId]) -> Result<u64,
 
 /// Writes a record.
 pub fn store(txn: &mut dyn Transaction, id: FilesetId, fileset: &Fileset) {
-    txn.set(&key_of(PREFIX, &[id.0]), &codec::encode(fileset));
+    FILESETS.store(txn, id, fileset);
 }
 
 /// Removes all records of a fileset.
 pub fn clear(txn: &mut dyn Transaction, id: FilesetId) {
-    txn.clear(&key_of(PREFIX, &[id.0]));
-    txn.clear(&key_of(STATE, &[id.0]));
-    txn.clear(&key_of(CONVERSION, &[id.0]));
+    FILESETS.clear(txn, id);
+    STATES.clear(txn, id);
+    super::conversion::CONVERSIONS.clear(txn, id);
 }
 
 /// Up to `limit` filesets that follow this one. Conflicts with nothing.
@@ -134,7 +157,9 @@ pub async fn list(
     last: FilesetId,
     limit: usize,
 ) -> Result<Vec<(FilesetId, Fileset)>, MetaError> {
-    list_of(txn, PREFIX, last, limit).await
+    FILESETS
+        .list(txn, FILESETS.after(Some(last)), limit, ReadMode::Snapshot)
+        .await
 }
 
 /// The states of up to `limit` filesets that follow this one. Many have none.
@@ -143,26 +168,15 @@ pub async fn list_states(
     last: FilesetId,
     limit: usize,
 ) -> Result<Vec<(FilesetId, State)>, MetaError> {
-    list_of(txn, STATE, last, limit).await
-}
-
-async fn list_of<T: Versioned>(
-    txn: &mut dyn Transaction,
-    prefix: [u8; 4],
-    last: FilesetId,
-    limit: usize,
-) -> Result<Vec<(FilesetId, T)>, MetaError> {
-    let range = after(range_of(prefix, &[]), &key_of(prefix, &[last.0]));
-    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
-    items
-        .iter()
-        .map(|(key, value)| Ok((FilesetId(split::<1>(key)?.0[0]), decode(key, value)?)))
-        .collect()
+    STATES
+        .list(txn, STATES.after(Some(last)), limit, ReadMode::Snapshot)
+        .await
 }
 
 /// The state of a fileset. Conflicts with nothing.
 pub async fn state(txn: &mut dyn Transaction, id: FilesetId) -> Result<State, MetaError> {
-    Ok(keys::load(txn, &key_of(STATE, &[id.0]), ReadMode::Snapshot)
+    Ok(STATES
+        .load(txn, id, ReadMode::Snapshot)
         .await?
         .unwrap_or_default())
 }
@@ -173,14 +187,14 @@ pub async fn change_state(
     id: FilesetId,
     change: impl FnOnce(&mut State) + Send,
 ) -> Result<(), MetaError> {
-    let key = key_of(STATE, &[id.0]);
-    let old: State = keys::load(txn, &key, ReadMode::Serializable)
+    let old = STATES
+        .load(txn, id, ReadMode::Serializable)
         .await?
         .unwrap_or_default();
     let mut new = old.clone();
     change(&mut new);
     if new != old && load(txn, id).await?.is_some() {
-        txn.set(&key, &codec::encode(&new));
+        STATES.store(txn, id, &new);
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! What the files of this module have in common.
 
-use bytes::Bytes;
-use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
+use kv::{KeyRange, ReadMode, Transaction, key::successor};
 use types::{codec::Versioned, dentry::Name};
 
 use crate::{
@@ -64,24 +63,4 @@ pub(super) async fn load<T: Versioned>(
 ) -> Result<Option<T>, MetaError> {
     let value = txn.get(bytes, mode).await?;
     value.map(|value| decode(bytes, &value)).transpose()
-}
-
-/// The first items of a range. There are fewer than `limit` only at its end.
-pub(super) async fn first(
-    txn: &mut dyn Transaction,
-    range: KeyRange,
-    limit: usize,
-    mode: ReadMode,
-) -> Result<Vec<(Bytes, Bytes)>, MetaError> {
-    let (mut items, mut left) = (Vec::new(), Some(range));
-    while let Some(range) = left.filter(|_| items.len() < limit) {
-        let options = RangeOptions {
-            limit: limit - items.len(),
-            reverse: false,
-        };
-        let page = txn.get_range(range.clone(), options, mode).await?;
-        left = page.rest(&range, false);
-        items.extend(page.items);
-    }
-    Ok(items)
 }

@@ -21,18 +21,18 @@ use types::{
 
 use super::{
     fileset,
-    keys::{after, first, key_of, name_in, name_key, names_after, range_of, split},
-    references::{self, ReferenceHolder, Release},
+    keys::{after, key_of, name_in, name_key, names_after, range_of, split},
+    references::{self, ReferenceHolder},
     snapshot,
 };
 use crate::{
     error::MetaError,
-    store::{decode, directory_times, lacking, xattr},
+    store::{decode, directory_times, lacking, session, table::first, xattr},
 };
 
 pub(in crate::store) const INODES: [u8; 4] = *b"PSTI";
 pub(in crate::store) const NAMES: [u8; 4] = *b"PSTN";
-pub(in crate::store) const LIST: [u8; 4] = *b"PSTL";
+pub(crate) const LIST: [u8; 4] = *b"PSTL";
 
 /// An inode with all that belongs to it, in one record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,10 +132,10 @@ pub async fn share(txn: &mut dyn Transaction, file: &mut Inode) -> Result<Stack,
     {
         stack.freeze(layout, file.length());
         stack.lacks_seal = true;
-        references::restack(txn, file, stack.clone(), Release::at(0)).await?;
+        references::restack(txn, file, stack.clone(), 0).await?;
     }
     Ok(Stack {
-        version: 1,
+        version: file.stack().version.max(1),
         frozen: stack.frozen,
         ..Stack::default()
     })
@@ -143,13 +143,22 @@ pub async fn share(txn: &mut dyn Transaction, file: &mut Inode) -> Result<Stack,
 
 /// Saves an inode that is older than a snapshot of its filesets. Returns whether it has changed;
 /// the caller stores it then.
+///
+/// **A file that a snapshot may have shown is frozen even if that is gone** (protocol HI5).
+/// Otherwise late readers and restored backups would find newer bytes in the snapshot.
 pub async fn save_inode(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<bool, MetaError> {
-    let newest = fileset::newest(txn, inode.filesets()).await?;
-    if inode.rare.membership.stamp >= newest {
+    let filesets = fileset::load_all(txn, inode.filesets()).await?;
+    let old = inode.rare.membership.stamp;
+    let stamp = filesets
+        .iter()
+        .map(|(_, it)| it.stamp())
+        .fold(old, u64::max);
+    let newest = filesets.iter().map(|(_, it)| it.newest).fold(0, u64::max);
+    if stamp == old && filesets.len() == inode.filesets().len() {
         return Ok(false);
     }
     // It was saved when it lost its last name, so the later snapshots do not have it.
-    if inode.nlink > 0 {
+    if inode.nlink > 0 && old < newest {
         let mut saved = Saved::of(txn, inode.clone()).await?;
         if inode.kind() == FileKind::File {
             saved.inode.rare.edit().layers = Some(share(txn, inode).await?);
@@ -161,8 +170,12 @@ pub async fn save_inode(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<
             newest,
             &codec::encode(&saved),
         );
+    } else if inode.nlink > 0 && !session::is_busy(txn, inode).await? {
+        // A busy file has been here since the last snapshot.
+        share(txn, inode).await?;
     }
-    inode.rare.edit().membership.stamp = newest;
+    let filesets = filesets.into_iter().map(|(id, _)| id).collect();
+    inode.rare.edit().membership = Membership { filesets, stamp };
     Ok(true)
 }
 
@@ -286,19 +299,19 @@ pub async fn inodes_of(
         .collect()
 }
 
-/// The keys in `PSTL` of up to `limit` records that are saved under a snapshot.
+/// The keys in `PSTL` of up to `limit` records that are saved under a snapshot, and follow this
+/// key.
 pub async fn listed(
     txn: &mut dyn Transaction,
     number: u64,
+    last: Option<&[u8]>,
     limit: usize,
 ) -> Result<Vec<Vec<u8>>, MetaError> {
-    let listed = first(
-        txn,
+    let range = after(
         range_of(LIST, &[number]),
-        limit,
-        ReadMode::Serializable,
-    )
-    .await?;
+        last.unwrap_or(&key_of(LIST, &[number])),
+    );
+    let listed = first(txn, range, limit, ReadMode::Serializable).await?;
     Ok(listed.iter().map(|(key, _)| key.to_vec()).collect())
 }
 
@@ -308,13 +321,15 @@ pub async fn pass_on(
     env: &common::env::Env,
     listed: &[u8],
     now_ns: u64,
+    only_deletes: bool,
 ) -> Result<(), MetaError> {
     let ([number], start) = split(listed)?;
     let key = numbered(start, number);
     let value = txn.get(&key, ReadMode::Serializable).await?;
-    txn.clear(listed);
-    txn.clear(&key);
-    let Some(value) = value else { return Ok(()) };
+    let Some(value) = value else {
+        txn.clear(listed);
+        return Ok(());
+    };
     let saved: Option<Saved> = start
         .starts_with(&INODES)
         .then(|| decode(&key, &value))
@@ -328,9 +343,17 @@ pub async fn pass_on(
         heir = heir.max(snapshot::before(txn, fileset, number).await?);
     }
     if heir > membership.stamp && !env.makes_mistake(Mistake::DropHistory) {
+        if only_deletes {
+            return Ok(());
+        }
         put(txn, start, heir, &value);
     } else if let Some(saved) = saved {
         references::release_all(txn, &saved.inode, saved.holder(), now_ns).await?;
+        if saved.is_lacking {
+            lacking::clear_in_history(txn, saved.inode.id, saved.holder().copy);
+        }
     }
+    txn.clear(listed);
+    txn.clear(&key);
     Ok(())
 }

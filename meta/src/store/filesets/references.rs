@@ -1,6 +1,7 @@
 //! Which records need a layer or a snapshot (protocol LY8, CL1).
 //!
 //! - `REFS` + layer + holder -> nothing, or `Merging` for a layer that is being built.
+//! - `RPLC` + layer + a layer that it has replaced -> the layout of the latter (protocol HI8).
 //! - `SREF` + number of the snapshot + holder -> nothing.
 //!
 //! Invariant: each record of an inode has a reference to each of its layers, unless it is an
@@ -14,21 +15,25 @@ use types::{
     codec::{self, Versioned},
     id::InodeId,
     inode::Inode,
-    layer::Stack,
+    layer::{Layer, Stack},
     layout::Layout,
 };
 
 use super::{
-    keys::{self, after, first, key_of, range_of, split},
+    keys::{self, after, key_of, range_of, split},
     tasks::{self, Task},
 };
 use crate::{
     error::MetaError,
-    store::garbage::{self, Entry, Garbage},
+    store::{
+        garbage::{self, Entry, Garbage},
+        table::{Table, first},
+    },
 };
 
 pub(in crate::store) const LAYERS: [u8; 4] = *b"REFS";
 pub(in crate::store) const SNAPSHOTS: [u8; 4] = *b"SREF";
+pub(super) const REPLACED: Table<(u64, u64), Layout> = Table::new(*b"RPLC");
 
 /// One record of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +58,19 @@ impl ReferenceHolder {
         }
     }
 
+    /// The layer that has replaced the held one.
+    pub fn successor(layer: InodeId) -> Self {
+        Self {
+            inode: layer,
+            copy: u64::MAX - 1,
+        }
+    }
+
+    /// Whether it is a record of an inode, and neither a merge nor a successor.
+    pub fn is_record(self) -> bool {
+        self < Self::successor(self.inode)
+    }
+
     fn key(self, prefix: [u8; 4], held: u64) -> Vec<u8> {
         key_of(prefix, &[held, self.inode.0, self.copy])
     }
@@ -69,25 +87,6 @@ pub struct Merging {
 
 impl Versioned for Merging {
     const VERSION: u16 = 1;
-}
-
-/// When and why references are removed.
-#[derive(Clone, Copy, Debug)]
-pub struct Release {
-    /// The present time, in nanoseconds since 1970.
-    pub now_ns: u64,
-    /// What becomes of a layer without references.
-    pub garbage: Garbage,
-}
-
-impl Release {
-    /// The usual case.
-    pub fn at(now_ns: u64) -> Self {
-        Self {
-            now_ns,
-            garbage: Garbage::Layer,
-        }
-    }
 }
 
 /// Adds all references of a record.
@@ -113,7 +112,7 @@ pub async fn release_all(
     if let Some(layout) = inode.layout() {
         let stack = inode.stack();
         for (layer, layout) in Vec::from_iter(stack.all(layout)) {
-            release(txn, layer, layout, holder, Release::at(now_ns)).await?;
+            release(txn, layer, layout, holder, now_ns).await?;
         }
     }
     if let Some(origin) = inode.origin() {
@@ -140,19 +139,19 @@ pub async fn release(
     layer: InodeId,
     layout: &Layout,
     holder: ReferenceHolder,
-    why: Release,
+    now_ns: u64,
 ) -> Result<(), MetaError> {
     txn.clear(&holder.key(LAYERS, layer.0));
     match holders(txn, layer, ReadMode::Serializable).await?[..] {
         [] => {
             let entry = Entry {
-                queued_ns: why.now_ns,
+                queued_ns: now_ns,
                 inode: layer,
-                garbage: why.garbage,
+                garbage: Garbage::Layer,
             };
             garbage::store_removed(txn, entry, layout);
         }
-        [ReferenceHolder { inode, copy: 0 }] => queue_merge(txn, inode, why.now_ns),
+        [ReferenceHolder { inode, copy: 0 }] => queue_merge(txn, inode, now_ns),
         _ => {}
     }
     Ok(())
@@ -172,9 +171,9 @@ pub async fn restack(
     txn: &mut dyn Transaction,
     file: &mut Inode,
     stack: Stack,
-    why: Release,
+    now_ns: u64,
 ) -> Result<(), MetaError> {
-    restack_as(txn, ReferenceHolder::present(file.id), file, stack, why).await
+    restack_as(txn, ReferenceHolder::present(file.id), file, stack, now_ns).await
 }
 
 /// Gives a present or saved record of a file another stack. The caller stores it.
@@ -183,7 +182,7 @@ pub async fn restack_as(
     holder: ReferenceHolder,
     file: &mut Inode,
     mut stack: Stack,
-    why: Release,
+    now_ns: u64,
 ) -> Result<(), MetaError> {
     let Some(layout) = file.layout().cloned() else {
         return Ok(());
@@ -197,7 +196,7 @@ pub async fn restack_as(
     }
     for (layer, layout) in Vec::from_iter(old.all(&layout).filter(|(layer, _)| !stack.has(*layer)))
     {
-        release(txn, layer, layout, holder, why).await?;
+        release(txn, layer, layout, holder, now_ns).await?;
     }
     stack.version = old.version + 1;
     file.rare.edit().layers = Some(stack);
@@ -277,4 +276,37 @@ pub fn read(key: &[u8]) -> Result<(u64, ReferenceHolder), MetaError> {
             copy,
         },
     ))
+}
+
+/// Keeps a replaced layer for a backup, until this time or the end of its successor.
+pub fn keep_replaced(txn: &mut dyn Transaction, old: &Layer, successor: InodeId, until_ns: u64) {
+    txn.set(
+        &ReferenceHolder::successor(successor).key(LAYERS, old.id.0),
+        b"",
+    );
+    REPLACED.store(txn, (successor.0, old.id.0), &old.layout);
+    tasks::add(txn, Task::ReleaseReplaced(successor), until_ns);
+}
+
+/// Releases the layers that were kept for this successor.
+pub async fn release_replaced(
+    txn: &mut dyn Transaction,
+    successor: InodeId,
+    now_ns: u64,
+) -> Result<(), MetaError> {
+    for (key, layout) in REPLACED
+        .all(txn, REPLACED.within(successor.0), ReadMode::Serializable)
+        .await?
+    {
+        REPLACED.clear(txn, key);
+        release(
+            txn,
+            InodeId(key.1),
+            &layout,
+            ReferenceHolder::successor(successor),
+            now_ns,
+        )
+        .await?;
+    }
+    Ok(())
 }

@@ -9,10 +9,14 @@ use kv::{ReadMode, Transaction};
 use types::{
     fileset::{FilesetId, SnapshotId},
     id::InodeId,
+    limit::{LimitId, LimitKind},
 };
 
-use super::keys::{first, key_of, range_of, split};
-use crate::{error::MetaError, store::bad_key};
+use super::keys::{key_of, range_of, split};
+use crate::{
+    error::MetaError,
+    store::{bad_key, table::first},
+};
 
 pub(in crate::store) const PREFIX: [u8; 4] = *b"TASK";
 
@@ -56,6 +60,16 @@ pub enum Task {
     Sweep(FilesetId),
     /// Rewrite layers of a file on the table of its fileset.
     Convert(InodeId),
+    /// Go on with the count of a quota or cache if its command has stopped (protocol QU4).
+    Count(LimitId),
+    /// Remove the top of a snapshot without a name when no program has its files open.
+    EndSnapshot(InodeId),
+    /// Measure what the snapshots of a fileset keep (protocol HI6).
+    Measure(FilesetId),
+    /// Drop the oldest entries of the trash while they exceed the quota of this directory.
+    TrimTrash(InodeId),
+    /// Release the layers that this one has replaced, and that a backup has needed (protocol HI8).
+    ReleaseReplaced(InodeId),
 }
 
 impl Task {
@@ -74,6 +88,11 @@ impl Task {
             Self::EmptyTrash(id) => format!("emptying the trash of the removed directory {id}"),
             Self::Sweep(id) => format!("finding the files to convert in fileset {id}"),
             Self::Convert(file) => format!("converting inode {file}"),
+            Self::Count(id) => format!("counting the files in directory {}", id.top),
+            Self::EndSnapshot(top) => format!("removing the snapshot with inode {top}"),
+            Self::Measure(id) => format!("measuring the snapshots of fileset {id}"),
+            Self::TrimTrash(top) => format!("shortening the trash in directory {top}"),
+            Self::ReleaseReplaced(id) => format!("freeing what layer {id} has replaced"),
         }
     }
 
@@ -89,6 +108,11 @@ impl Task {
             Self::EmptyTrash(directory) => [7, directory.0, 0, 0],
             Self::Sweep(fileset) => [8, fileset.0, 0, 0],
             Self::Convert(file) => [9, file.0, 0, 0],
+            Self::Count(id) => [10, id.top.0, id.kind as u64, 0],
+            Self::EndSnapshot(top) => [11, top.0, 0, 0],
+            Self::Measure(fileset) => [12, fileset.0, 0, 0],
+            Self::TrimTrash(top) => [13, top.0, 0, 0],
+            Self::ReleaseReplaced(layer) => [14, layer.0, 0, 0],
         };
         let lane = match self {
             Self::Merge(_) => Lane::Merges,
@@ -98,7 +122,7 @@ impl Task {
         key_of(PREFIX, &[&[lane as u64, due_ns][..], &numbers].concat())
     }
 
-    fn read(key: &[u8]) -> Result<(u64, Self), MetaError> {
+    pub(in crate::store) fn read(key: &[u8]) -> Result<(u64, Self), MetaError> {
         let ([_, due_ns, kind, id, number, since_ns], _) = split(key)?;
         let (inode, fileset) = (InodeId(id), FilesetId(id));
         let task = match kind {
@@ -115,6 +139,12 @@ impl Task {
             7 => Self::EmptyTrash(inode),
             8 => Self::Sweep(fileset),
             9 => Self::Convert(inode),
+            10 if number == LimitKind::Quota as u64 => Self::Count(LimitId::quota(inode)),
+            10 => Self::Count(LimitId::cache(inode)),
+            11 => Self::EndSnapshot(inode),
+            12 => Self::Measure(fileset),
+            13 => Self::TrimTrash(inode),
+            14 => Self::ReleaseReplaced(inode),
             _ => return Err(bad_key(key)),
         };
         Ok((due_ns, task))

@@ -2,10 +2,10 @@
 //!
 //! - `TRSH` + directory + name + NUL + inverted time + inode id -> `TrashEntry`. The last removal
 //!   of a name comes first.
-//! - `TRST` + fileset + time + inode id + `is_last` + the key of the entry -> nothing.
+//! - `TRST` + `Account` + time + inode id + `is_last` + the key of the entry -> nothing.
 //! - `TRSI` + inode id -> `Saved`, once no session keeps the inode. It has the references of a
 //!   present record.
-//! - `TRSB` + fileset -> the sum of `TrashEntry::bytes`, little-endian.
+//! - `TRSB` + `Account` + 0 or 1 -> the bytes or the number of its entries, little-endian.
 
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
@@ -13,22 +13,45 @@ use types::{
     codec::{self, Versioned},
     dentry::Name,
     fileset::{FilesetId, Trashed},
-    id::InodeId,
+    id::{ChainTableId, InodeId},
+    limit::Amount,
 };
 
 use super::{
-    keys::{self, first, key_of, name_key, names_after, range_of, split},
+    keys::{self, key_of, name_key, names_after, range_of, split},
     past::Saved,
 };
 use crate::{
     error::MetaError,
-    store::{decode, server::counters},
+    store::{decode, lacking, server::counters, table::first},
 };
 
 pub(in crate::store) const NAMES: [u8; 4] = *b"TRSH";
 pub(in crate::store) const BY_TIME: [u8; 4] = *b"TRST";
 pub(in crate::store) const INODES: [u8; 4] = *b"TRSI";
 pub(in crate::store) const BYTES: [u8; 4] = *b"TRSB";
+
+/// A group of entries that has sums, and an order by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Account {
+    /// Those for which the time of this fileset counts.
+    Fileset(FilesetId),
+    /// Those that were removed from the quota of this directory (protocol HI6).
+    Quota(InodeId),
+    /// Those of a fileset that have data on this table (protocol HI7).
+    Table(FilesetId, ChainTableId),
+}
+
+impl Account {
+    fn key(self, prefix: [u8; 4], rest: &[u64]) -> Vec<u8> {
+        let own = match self {
+            Self::Fileset(id) => [0, id.0, 0],
+            Self::Quota(top) => [1, top.0, 0],
+            Self::Table(id, table) => [2, id.0, table.0.into()],
+        };
+        key_of(prefix, &[&own, rest].concat())
+    }
+}
 
 /// One removal of a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +70,10 @@ pub struct TrashEntry {
     pub tree: Option<InodeId>,
     /// The data that it keeps.
     pub bytes: u64,
+    /// The table of its lowest layer, if it keeps data.
+    pub table: Option<ChainTableId>,
+    /// The quotas of the directory at that time.
+    pub quotas: Vec<InodeId>,
     /// What users see.
     pub shown: Trashed,
 }
@@ -56,44 +83,57 @@ impl Versioned for TrashEntry {
 }
 
 impl TrashEntry {
-    fn keys(&self) -> [Vec<u8>; 2] {
-        let time = self.shown.removed_ns;
-        let key = name_key(
+    fn key(&self) -> Vec<u8> {
+        name_key(
             NAMES,
             Name::new(self.directory, &self.shown.name),
-            &[!time, self.inode.0],
-        );
+            &[!self.shown.removed_ns, self.inode.0],
+        )
+    }
+
+    fn key_by_time(&self, account: Account) -> Vec<u8> {
         [
-            [
-                &key_of(
-                    BY_TIME,
-                    &[self.fileset.0, time, self.inode.0, self.is_last.into()],
-                )[..],
-                &key,
-            ]
-            .concat(),
-            key,
+            account.key(
+                BY_TIME,
+                &[self.shown.removed_ns, self.inode.0, self.is_last.into()],
+            ),
+            self.key(),
         ]
+        .concat()
+    }
+
+    fn accounts(&self) -> impl Iterator<Item = Account> {
+        let table = self.table.map(|table| Account::Table(self.fileset, table));
+        self.quotas
+            .iter()
+            .copied()
+            .map(Account::Quota)
+            .chain(table)
+            .chain([Account::Fileset(self.fileset)])
     }
 
     /// Writes the entry.
     pub fn store(&self, txn: &mut dyn Transaction) {
-        let [by_time, key] = self.keys();
-        txn.set(&by_time, b"");
-        txn.set(&key, &codec::encode(self));
-        txn.atomic_add(&key_of(BYTES, &[self.fileset.0]), self.bytes.cast_signed());
+        txn.set(&self.key(), &codec::encode(self));
+        for account in self.accounts() {
+            txn.set(&self.key_by_time(account), b"");
+            txn.atomic_add(&account.key(BYTES, &[0]), self.bytes.cast_signed());
+            txn.atomic_add(&account.key(BYTES, &[1]), 1);
+        }
     }
 
     /// Removes the entry. Conflicts when another transaction does so too.
     pub fn clear(&self, txn: &mut dyn Transaction) {
-        for key in self.keys() {
-            txn.add_read_conflict(KeyRange::single(&key));
-            txn.clear(&key);
+        txn.add_read_conflict(KeyRange::single(&self.key()));
+        txn.clear(&self.key());
+        for account in self.accounts() {
+            txn.clear(&self.key_by_time(account));
+            txn.atomic_add(
+                &account.key(BYTES, &[0]),
+                self.bytes.wrapping_neg().cast_signed(),
+            );
+            txn.atomic_add(&account.key(BYTES, &[1]), -1);
         }
-        txn.atomic_add(
-            &key_of(BYTES, &[self.fileset.0]),
-            self.bytes.wrapping_neg().cast_signed(),
-        );
     }
 }
 
@@ -127,20 +167,42 @@ pub async fn list(
     entries(txn, names_after(NAMES, last), limit).await
 }
 
-/// The oldest entries of a fileset.
+/// The oldest entries of an account that follow `last`.
 pub async fn oldest(
     txn: &mut dyn Transaction,
-    fileset: FilesetId,
+    account: Account,
+    last: Option<&TrashEntry>,
     limit: usize,
 ) -> Result<Vec<TrashEntry>, MetaError> {
-    let items = first(
+    let start = account.key(BY_TIME, &[]);
+    by_time(
         txn,
-        range_of(BY_TIME, &[fileset.0]),
+        account,
+        &last.map_or(start, |it| it.key_by_time(account)),
         limit,
-        ReadMode::Snapshot,
     )
-    .await?;
-    let keys = items.iter().map(|(key, _)| Ok(split::<4>(key)?.1.to_vec()));
+    .await
+}
+
+/// The first entries of an account that were removed at this time or later.
+pub async fn since(
+    txn: &mut dyn Transaction,
+    account: Account,
+    time_ns: u64,
+    limit: usize,
+) -> Result<Vec<TrashEntry>, MetaError> {
+    by_time(txn, account, &account.key(BY_TIME, &[time_ns]), limit).await
+}
+
+async fn by_time(
+    txn: &mut dyn Transaction,
+    account: Account,
+    after: &[u8],
+    limit: usize,
+) -> Result<Vec<TrashEntry>, MetaError> {
+    let range = keys::after(KeyRange::prefix(&account.key(BY_TIME, &[])), after);
+    let items = first(txn, range, limit, ReadMode::Snapshot).await?;
+    let keys = items.iter().map(|(key, _)| Ok(split::<6>(key)?.1.to_vec()));
     let keys = keys.collect::<Result<Vec<_>, MetaError>>()?;
     txn.prefetch(keys.clone().into()).await?;
     let mut found = Vec::new();
@@ -157,24 +219,57 @@ pub async fn of_removal(
     removed_ns: u64,
     inode: InodeId,
 ) -> Result<Option<TrashEntry>, MetaError> {
-    let range = range_of(BY_TIME, &[fileset.0, removed_ns, inode.0, true.into()]);
+    let range = KeyRange::prefix(
+        &Account::Fileset(fileset).key(BY_TIME, &[removed_ns, inode.0, true.into()]),
+    );
     match first(txn, range, 1, ReadMode::Snapshot).await?.first() {
-        Some((key, _)) => keys::load(txn, split::<4>(key)?.1, ReadMode::Serializable).await,
+        Some((key, _)) => keys::load(txn, split::<6>(key)?.1, ReadMode::Serializable).await,
         None => Ok(None),
     }
 }
 
-/// The data in the trash of a fileset.
-pub async fn bytes(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<u64, MetaError> {
-    let key = key_of(BYTES, &[fileset.0]);
-    let value = txn.get(&key, ReadMode::Snapshot).await?;
-    value.map_or(Ok(0), |value| counters::number(&key, &value))
+/// The data and the number of the entries of an account. Conflicts with nothing.
+pub async fn amount(txn: &mut dyn Transaction, account: Account) -> Result<Amount, MetaError> {
+    let items = first(
+        txn,
+        KeyRange::prefix(&account.key(BYTES, &[])),
+        2,
+        ReadMode::Snapshot,
+    )
+    .await?;
+    let number = |index: usize| {
+        items
+            .get(index)
+            .map_or(Ok(0), |(key, value)| counters::number(key, value))
+    };
+    Ok(Amount {
+        bytes: number(0)?,
+        files: number(1)?,
+    })
 }
 
-/// Removes the counter of a fileset that has no entries. Conflicts when one is added.
-pub fn clear_bytes(txn: &mut dyn Transaction, fileset: FilesetId) {
-    txn.add_read_conflict(range_of(BY_TIME, &[fileset.0]));
-    txn.clear(&key_of(BYTES, &[fileset.0]));
+/// The bytes that the trash of each fileset has on a table.
+pub async fn on_table(
+    txn: &mut dyn Transaction,
+    table: ChainTableId,
+) -> Result<Vec<(u64, FilesetId)>, MetaError> {
+    let mut found = Vec::new();
+    for (key, value) in kv::read_all(txn, range_of(BYTES, &[2]), ReadMode::Snapshot).await? {
+        let id = FilesetId(split::<2>(&key)?.0[1]);
+        if key == Account::Table(id, table).key(BYTES, &[0]) {
+            found.push((counters::number(&key, &value)?, id));
+        }
+    }
+    Ok(found)
+}
+
+/// Removes the sums of an account that has no entries. Conflicts when one is added.
+pub fn clear_sums(txn: &mut dyn Transaction, account: Account) {
+    txn.add_read_conflict(KeyRange::prefix(&account.key(BY_TIME, &[])));
+    txn.clear_range(KeyRange::prefix(&account.key(BYTES, &[])));
+    if let Account::Fileset(id) = account {
+        txn.clear_range(range_of(BYTES, &[2, id.0]));
+    }
 }
 
 /// An inode in the trash.
@@ -191,6 +286,9 @@ pub fn store_inode(txn: &mut dyn Transaction, saved: &Saved) {
 }
 
 /// Removes it.
-pub fn clear_inode(txn: &mut dyn Transaction, inode: InodeId) {
-    txn.clear(&key_of(INODES, &[inode.0]));
+pub fn clear_inode(txn: &mut dyn Transaction, saved: &Saved) {
+    txn.clear(&key_of(INODES, &[saved.inode.id.0]));
+    if saved.is_lacking {
+        lacking::clear_in_history(txn, saved.inode.id, 0);
+    }
 }

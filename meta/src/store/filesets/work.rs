@@ -1,27 +1,29 @@
-//! `WORK` + fileset + kind + inode id -> what keeps a fileset from having a snapshot now
-//! (protocol VO3, SN2).
-//!
-//! Kind 0 is a directory whose entries may lack the fileset. The value is the last name that has
-//! it. Kind 1 is a file whose top layer may still be written. Kind 2 is a directory in which a
-//! sweep goes on after that name (EC11), and keeps no snapshot waiting.
+//! `WORK` + fileset + kind + inode id -> unfinished work (protocol VO3, SN2). For a directory in a
+//! walk, the value is the last name that was visited. For limits, their top stands for the fileset.
 
-use kv::{KeyRange, ReadMode, Transaction};
-use types::{fileset::FilesetId, id::InodeId};
+use kv::{ReadMode, Transaction};
+use types::{fileset::FilesetId, id::InodeId, inode::Inode};
 
-use super::keys::{after, first, key_of, range_of, split};
-use crate::error::MetaError;
+use super::keys::{after, key_of, range_of, split};
+use crate::{error::MetaError, store::table::first};
 
 pub(in crate::store) const PREFIX: [u8; 4] = *b"WORK";
 
 /// The kinds of unfinished work that a fileset can have for an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// A directory.
+    /// A directory whose entries may lack the fileset.
     Walk = 0,
-    /// A file.
+    /// A file whose top layer may still be written.
     Freeze = 1,
     /// A directory whose files are being counted and queued for their conversion.
     Sweep = 2,
+    /// A directory of a lazy clone that is not filled yet.
+    Fill = 3,
+    /// A directory whose entries have to follow it into a quota, or out of it.
+    Quota = 4,
+    /// A directory whose entries have to follow it into a cache, or out of it.
+    Cache = 5,
 }
 
 /// Writes an entry. This conflicts only with a snapshot.
@@ -42,7 +44,9 @@ pub fn clear(txn: &mut dyn Transaction, fileset: FilesetId, work: Work, inode: I
 
 /// Removes all entries of a fileset.
 pub fn clear_all(txn: &mut dyn Transaction, fileset: FilesetId) {
-    txn.clear_range(range_of(PREFIX, &[fileset.0]));
+    for work in [Work::Walk, Work::Freeze, Work::Sweep, Work::Fill] {
+        clear_kind(txn, fileset, work);
+    }
 }
 
 /// Removes those of one kind.
@@ -50,27 +54,31 @@ pub fn clear_kind(txn: &mut dyn Transaction, fileset: FilesetId, work: Work) {
     txn.clear_range(range_of(PREFIX, &[fileset.0, work as u64]));
 }
 
-/// The kind of the first entry for which a snapshot has to wait. Conflicts when an entry is added
-/// meanwhile.
-pub async fn any(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<Option<Work>, MetaError> {
-    let [start, end] = [Work::Walk, Work::Sweep].map(|it| key_of(PREFIX, &[fileset.0, it as u64]));
-    let items = first(txn, KeyRange::new(start, end), 1, ReadMode::Serializable).await?;
-    let Some((key, _)) = items.first() else {
-        return Ok(None);
-    };
-    Ok(Some(if split::<2>(key)?.0[1] == Work::Walk as u64 {
-        Work::Walk
-    } else {
-        Work::Freeze
-    }))
-}
-
-/// Whether a walk is going on. Conflicts when one begins or ends meanwhile.
-pub async fn has_walk(txn: &mut dyn Transaction, fileset: FilesetId) -> Result<bool, MetaError> {
-    let range = range_of(PREFIX, &[fileset.0, Work::Walk as u64]);
+/// Whether there is an entry of this kind. Conflicts when that changes.
+pub async fn has(
+    txn: &mut dyn Transaction,
+    fileset: FilesetId,
+    work: Work,
+) -> Result<bool, MetaError> {
+    let range = range_of(PREFIX, &[fileset.0, work as u64]);
     Ok(!first(txn, range, 1, ReadMode::Serializable)
         .await?
         .is_empty())
+}
+
+/// Enters a directory for each of its filesets if it is an unfilled part of a lazy clone.
+pub fn note_unfilled(txn: &mut dyn Transaction, directory: &Inode) {
+    if directory.origin().is_some_and(|it| it.whole.is_none()) {
+        for id in directory.filesets() {
+            store(txn, *id, Work::Fill, directory.id, b"");
+        }
+    }
+}
+
+/// The fileset and the directory in a key, if it belongs to `Work::Walk`.
+pub(in crate::store) fn read_walk(key: &[u8]) -> Result<Option<(FilesetId, InodeId)>, MetaError> {
+    let ([fileset, work, directory], _) = split(key)?;
+    Ok((work == Work::Walk as u64).then_some((FilesetId(fileset), InodeId(directory))))
 }
 
 /// Up to `limit` entries that follow this inode, with their values. Conflicts with nothing.

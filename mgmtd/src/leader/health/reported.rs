@@ -262,7 +262,7 @@ impl Judge<'_> {
         for (node, details) in details.filter(|(_, it)| !it.failing_work.is_empty()) {
             let work = some_of(details.failing_work.iter().cloned());
             let text = format!("background work of node {node} has failed for a minute: {work}");
-            let remedy = "it is repeated, so remove the cause. This shows the paths of filesets: penstock fileset list";
+            let remedy = "it is repeated, so remove the cause: see penstock admin check";
             self.add(Kind::WorkFailing, format!("node {node}"), text, remedy);
         }
     }
@@ -312,7 +312,7 @@ impl Judge<'_> {
                 "quotas are nearly used up, and then programs get EDQUOT: {}",
                 some_of(full.into_iter())
             );
-            let remedy = "see what fills them: penstock admin file usage PATH. Or raise them: penstock admin quota set --help";
+            let remedy = "see what fills them: penstock admin file usage PATH. Or raise them: penstock fileset set --help";
             self.add(Kind::QuotaNearlyFull, "quotas", text, remedy);
         }
     }

@@ -168,6 +168,8 @@ fn the_page_shows_texts_of_other_machines_as_text() {
     model.join(3, 1, Some(format!("rack={HOSTILE}")));
     model.disk(2, 0).failure = Some(HOSTILE.to_owned());
     let fileset = types::fileset::FilesetInfo {
+        open_snapshots: 0,
+        transfers: Vec::new(),
         id: types::fileset::FilesetId(1),
         top: types::id::ROOT_INODE,
         label: HOSTILE.to_owned(),

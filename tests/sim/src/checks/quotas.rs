@@ -1,5 +1,5 @@
-//! Files in two nearly full quotas, which are changed, moved and restored while the faults last. In
-//! the end, each counter must equal the sum of its files (protocol QU1).
+//! Files in two nearly full quotas inside of a third one, which are changed, moved and restored
+//! while the faults last. In the end, each counter must equal the sum of its files (protocol QU1).
 
 use std::{path::Path, time::Duration};
 
@@ -30,6 +30,18 @@ const LIMIT: Amount = Amount {
     bytes: 200_000,
     files: 4,
 };
+/// Creates reserve their first bytes only under the larger one (protocol CC5).
+const OUTER_LIMITS: [Option<Amount>; 3] = [
+    None,
+    Some(Amount {
+        bytes: 300_000,
+        files: 8,
+    }),
+    Some(Amount {
+        bytes: 1 << 30,
+        files: 1 << 20,
+    }),
+];
 const WRITE_MAX: u64 = 90_000;
 const PAUSE_MS_MAX: u64 = 500;
 /// How long reserved space and removed files may still count after the faults.
@@ -48,6 +60,8 @@ pub(crate) struct Quotas {
     _shutdown: Shutdown,
     /// The directories `0` and `1` in `TOP`.
     directories: Vec<InodeId>,
+    /// `TOP`.
+    outer: InodeId,
 }
 
 impl Quotas {
@@ -86,6 +100,7 @@ impl Quotas {
                 .await?,
             _shutdown: shutdown,
             directories: Vec::new(),
+            outer: InodeId(0),
         };
         let directory = files
             .mkdir(&root, files.top(), &TOP.as_bytes()[1..], MODE)
@@ -104,6 +119,7 @@ impl Quotas {
             .meta
             .call::<SetFileset>(&root, &At { directory, what })
             .await?;
+        quotas.outer = directory;
         for name in [b"0", b"1"] {
             let top = files.mkdir(&root, directory, name, MODE).await?.inode.id;
             quotas.limit(top, Some(LIMIT)).await?;
@@ -200,6 +216,7 @@ impl Quotas {
                 self.limit(self.directories[1], *self.any(&[None, Some(LIMIT)]))
                     .await
             }
+            9 => self.limit(self.outer, *self.any(&OUTER_LIMITS)).await,
             _ => {
                 let options = CreateOptions {
                     access: Access::Write,
@@ -224,8 +241,9 @@ impl Quotas {
     /// Returns what is wrong.
     async fn check(&self) -> Result<Option<String>, Status> {
         self.limit(self.directories[1], Some(LIMIT)).await?;
+        self.limit(self.outer, OUTER_LIMITS[1]).await?;
         let (env, end) = (&self.context.env, self.context.env.now() + SETTLE_LIMIT);
-        for &top in &self.directories {
+        for &top in self.directories.iter().chain([&self.outer]) {
             loop {
                 let (counted, sum) = self.usage(top).await?;
                 if counted == Some(sum) {
@@ -255,6 +273,9 @@ impl Quotas {
             };
             match meta.call::<Lookup>(&root, &request).await {
                 Err(status) if status.code == StatusCode::NotFound => {}
+                Ok(inner) if top == self.outer => {
+                    sum = sum.plus(Box::pin(self.usage(inner.id)).await?.1)
+                }
                 file => {
                     sum = sum.plus(Amount {
                         bytes: file?.used(),

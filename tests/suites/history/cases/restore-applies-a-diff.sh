@@ -9,7 +9,7 @@ ln lab/kept lab/src/kept
 head -c 7M /dev/urandom >lab/large
 python3 -c 'import os; os.setxattr("lab/src", "user.a", b"old")'
 chown -R 1000:1000 lab
-penstock admin quota set /lab --bytes 10MiB
+penstock fileset set /lab --max-bytes 10MiB
 penstock snapshot create lab good
 cp -a lab "$T/good"
 inode=$(stat -c %i lab/kept)
@@ -36,6 +36,7 @@ same "$T/good" .
 [ "$(stat -c %i src/kept)" = "$inode" ] && [ -z "$(ls "$T/outside")" ] || wrong "more has changed than differed"
 
 # A clone and its source do not get in the way. What the user may not remove stays.
+penstock fileset set . --max-bytes 1GiB
 as 1000 'penstock clone src try'
 mkdir -m 700 private
 touch private/file

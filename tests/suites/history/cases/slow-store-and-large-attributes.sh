@@ -6,7 +6,7 @@ python3 -c 'import os, sys; [os.setxattr(it, "user.a", os.urandom(60000)) for it
 [ "$STORE" != fdb ] || echo 'read_us 10000' >"$T/fdb/settings"
 penstock fileset set lab --trash 1d
 penstock snapshot create lab one
-penstock admin quota set /lab --files 1000
+penstock fileset set /lab --max-files 1000
 penstock snapshot create lab two
 penstock admin file remove-tree /lab/data
 penstock trash restore lab/data | grep 'restored 301 names'

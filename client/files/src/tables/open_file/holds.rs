@@ -19,6 +19,14 @@ impl OpenFiles {
         inodes.find(|inode| files.get(inode).is_some_and(|slot| slot.file.is_open()))
     }
 
+    /// Whether a program has a file of the snapshot with this top open here.
+    pub(crate) fn has_open_in(&self, top: InodeId) -> bool {
+        self.files
+            .lock()
+            .iter()
+            .any(|(inode, slot)| inode.snapshot_top() == Some(top) && slot.file.is_open())
+    }
+
     /// Adds a session that ends after the last use of the file: `release` returns it.
     ///
     /// # Errors

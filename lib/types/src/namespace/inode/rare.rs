@@ -29,14 +29,13 @@ pub struct RareInode {
     pub snapshots_of: Option<FilesetId>,
     /// In a directory in `.snapshots`: which snapshot it shows, who has taken it, and when.
     pub snapshot: Option<Box<SnapshotTop>>,
-    /// In a file of a snapshot: how many names it had. They get their records one by one
-    /// (protocol CL6).
-    pub name_count: Option<u32>,
+    /// In a snapshot: the inode number that programs see (protocol HI5).
+    pub number: Option<u64>,
     /// In an inode without a name: when it got into the trash, in nanoseconds since 1970
     /// (protocol TS1).
     pub trashed_ns: Option<u64>,
     /// In a directory: how often it has come back from the trash. A kernel then knows that it is
-    /// not the removed one.
+    /// not the removed one. In a snapshot: its number.
     pub generation: u64,
     /// The fields of later releases.
     pub extensions: Extensions,
@@ -55,7 +54,7 @@ impl RareFields for RareInode {
         origin: None,
         snapshots_of: None,
         snapshot: None,
-        name_count: None,
+        number: None,
         trashed_ns: None,
         generation: 0,
         extensions: Extensions::NONE,

@@ -29,7 +29,7 @@ pub struct ListLackingRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LackingReply {
     /// The files, with their paths at the time of the restore.
-    pub files: Vec<(InodeId, Vec<u8>)>,
+    pub files: Vec<(InodeId, Loss, Vec<u8>)>,
     /// Whether there are more files.
     pub more: bool,
 }
@@ -172,4 +172,16 @@ pub struct LayerCapabilityRequest {
     pub file: CapabilityRequest,
     /// The layer.
     pub layer: InodeId,
+}
+
+/// What a restore or a check has found about a file (protocol HI8).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Loss {
+    /// It lacks chunks, and cannot be read.
+    Lost,
+    /// It can be read, but programs may have written to it since, in a layer that the backup lacks.
+    PossiblyOutdated,
+    /// Only a version of it in a snapshot or in the trash lacks chunks.
+    LostInHistory,
 }

@@ -84,7 +84,7 @@ pub struct PageAt {
 /// Compares directories of a fileset at two times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffRequest {
-    /// The name of the first snapshot.
+    /// The name of the first snapshot. An empty one stands for an empty state.
     pub from: Vec<u8>,
     /// That of the second one. `None` stands for the present.
     pub to: Option<Vec<u8>>,
@@ -113,12 +113,12 @@ pub struct DiffEntry {
     pub old: Option<FileKind>,
     /// What it is in the second state.
     pub new: Option<FileKind>,
-    /// Set for a file that has several names in the second state. It is equal for all of them.
-    pub links: Option<InodeId>,
+    /// For a file that has several names in the second state: its id, and how many they are.
+    pub links: Option<(InodeId, u32)>,
     /// The file of the first state is open for writing now.
     pub is_written: bool,
-    /// In the second state, it is the top of a fileset or of a tree.
-    pub is_top: bool,
+    /// In the second state, it or a directory below it may have a policy.
+    pub has_policies: bool,
 }
 
 impl DiffEntry {
@@ -269,4 +269,14 @@ pub struct ProvideCloneRequest {
     pub tree: ProvideTreeRequest,
     /// The top of a fileset, or of one of its snapshots.
     pub source: InodeId,
+}
+
+/// See `ListPolicies`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyPage {
+    /// The paths from the directory of the request. A name that the caller may not know is replaced
+    /// by its inode.
+    pub paths: Vec<Vec<u8>>,
+    /// The position of the next page; `None` at the end. That of the first one is empty.
+    pub next: Option<Vec<InodeId>>,
 }

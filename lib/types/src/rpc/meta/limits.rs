@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     id::{InodeId, SessionId},
-    namespace::limit::{LimitKind, Limits},
+    namespace::limit::Limits,
     version::TruncateVersion,
 };
 
@@ -13,34 +13,11 @@ use crate::{
 pub struct SetLimitsRequest {
     /// The directory.
     pub top: InodeId,
-    /// The limits, or `None` to remove them. With `is_complete`, the client says that it has sent
-    /// `Recount` for all directories.
+    /// The limits, or `None` to remove them. The server ignores `is_complete`.
     pub limits: Option<Limits>,
     /// Whether content of the directory may become part of a cache, or of a quota, that it does not
     /// belong to yet. A cache may remove it.
     pub includes_content: bool,
-}
-
-/// Makes a page of the inodes in a directory count for the same limits as the directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecountRequest {
-    /// Which limits have changed. The other kind stays as it is.
-    pub kind: LimitKind,
-    /// The directory.
-    pub directory: InodeId,
-    /// The last name of the previous page; empty for the first one.
-    pub after: Vec<u8>,
-}
-
-/// The result of `Recount`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecountReply {
-    /// The number of names on the page.
-    pub names: u64,
-    /// The directories among them whose content has to be counted too.
-    pub directories: Vec<InodeId>,
-    /// The last name, if there are more.
-    pub last: Option<Vec<u8>>,
 }
 
 /// Says how much space a file needs in its quota.

@@ -59,6 +59,8 @@ pub struct CreateReply {
     pub inode: Inode,
     /// If this request has created the file: the directory as it is afterwards.
     pub directory: Option<Inode>,
+    /// The bytes that the session has reserved in the quotas of a new file (protocol CC5).
+    pub reserved: u64,
 }
 
 impl CreateReply {

@@ -11,7 +11,11 @@ use types::{
 };
 
 use super::{Import, directory_mode, last_name, remove_file};
-use crate::{error::MetaError, store};
+use crate::{
+    error::MetaError,
+    filesets::limits::counting,
+    store::{self, limit::LimitMember},
+};
 
 /// A directory, or why there can be none. `None` if it is missing and changes are only counted.
 pub(super) type Found = Result<Option<InodeId>, LeftOut>;
@@ -72,7 +76,7 @@ impl Import<'_> {
         match self.named(txn, parent, name).await? {
             None => {}
             Some(present) if present.data_set != Some(set) => {
-                return Ok(self.adopt(txn, present, parent, key));
+                return self.adopt(txn, present, parent, key).await;
             }
             Some(present) if present.kind() == FileKind::Directory => {
                 return Ok(Ok(Some(present.id)));
@@ -107,29 +111,32 @@ impl Import<'_> {
 
     /// In a data set that is uploaded too, a directory that a program has made takes the objects of
     /// other clusters (protocol DS23).
-    fn adopt(
+    async fn adopt(
         &mut self,
         txn: &mut dyn Transaction,
         mut directory: Inode,
         parent: InodeId,
         key: &str,
-    ) -> Found {
+    ) -> Result<Found, MetaError> {
         let is_plain = directory.kind() == FileKind::Directory
             && directory.data_set.is_none()
             && directory.tree == self.tree
-            && !directory.is_counted()
+            && directory.filesets().is_empty()
+            && directory.origin().is_none()
             && !directory.is_protected();
         if !self.set.options.uploads || !is_plain {
-            return Err(LeftOut::NameTaken);
+            return Ok(Err(LeftOut::NameTaken));
         }
         if self.applies {
+            let counted = store::limit::member(txn, &directory).await?;
+            counting::save(txn, &mut directory, &counted, &LimitMember::default()).await?;
             directory.data_set = Some(self.set.directory);
             directory.flags.set(InodeFlags::REPLACEABLE, true);
             directory.times.changed(self.ctx.now_ns);
             store::inode::store(txn, &directory);
             self.record_directory(txn, directory.id, parent, key);
         }
-        Ok(Some(directory.id))
+        Ok(Ok(Some(directory.id)))
     }
 
     fn record_directory(

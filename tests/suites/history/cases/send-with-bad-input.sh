@@ -1,0 +1,24 @@
+# A copy is exact with any names, and each failure leaves the base as it is (protocol CP4 to CP7).
+up --storage 1
+send() { penstock snapshot send lab far "$@" -- penstock-rsync "$T/far/copy"; }
+mkdir -p lab/{d/e,moved} "$T"/{far,etc/e}; mount -t tmpfs -o size=4m none "$T/far"
+echo 1 | tee lab/{-rf,$'a\nb',$'\xff','#c','*',d/e/passwd,moved/f} "$T/etc/e/passwd"; ln lab/moved/f lab/link
+fails_with "is not empty" penstock snapshot send lab far -- penstock-rsync "$T/etc"
+send; same lab "$T/far/copy"
+rm -r lab/{d,$'a\nb','*'}; ln -s "$T/etc" lab/d; mv lab/moved lab/elsewhere; echo 2 | tee lab/{-rf,$'\xff','#c'}
+fails_with "cannot run" penstock snapshot send lab far -- missing
+fails_with "has failed" penstock snapshot send lab far -- sh -c 'penstock-rsync "$T/far/copy"; false'
+send; same lab "$T/far/copy"; [ -e "$T/etc/e/passwd" ]
+rm lab/d; mkdir -p lab/d/e; head -c 8M /dev/urandom >lab/d/e/large
+fails_with "not complete" send
+rm lab/d/e/large lab/link; penstock snapshot remove lab "$(ls lab/.snapshots | tail -1)"
+PENSTOCK_OVERWRITE=1 send 2>"$T/said"; grep "all files are compared" "$T/said"; same lab "$T/far/copy"; [ "$(ls "$T/etc/e")" = passwd ]
+# Neither another source nor an older copy passes for the right one.
+mkdir empty; fails_with "not the last copy" penstock snapshot send empty far -- penstock-rsync "$T/far/copy"
+cp -a "$T/far/copy" "$T/older"; send; fails_with "not the last copy" penstock snapshot send lab far -- penstock-rsync "$T/older"
+# The command keeps the lock after its parent was killed.
+penstock snapshot send lab far -- sh -c 'kill -9 $PPID; sleep 5' || fails_with "holds the lock" send
+within 20 'send --expect-every 1s'; [ "$(ls lab/.snapshots | wc -l)" = 1 ]
+within 30 'penstock status | grep "has been behind"'; penstock status | grep "^send .*to far: complete"
+mkdir lab/kv; penstock fileset set lab/kv --cache 1GiB; fails_with "lab/kv is a cache" send; send --allow-left-out
+mkdir -p own/closed; chown 1000 own; chmod 700 own/closed; fails_with own/closed as 1000 'TMPDIR=own penstock snapshot send own far -- true'
