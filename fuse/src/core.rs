@@ -10,6 +10,7 @@ pub(crate) mod access;
 mod failed_lookups;
 mod last_known;
 mod names;
+mod reconnecting;
 mod replaced;
 mod short_reads;
 mod temporary_files;
@@ -77,6 +78,7 @@ pub(crate) struct Core {
     /// How long the kernel uses names and attributes if there are no leases.
     has_leases: bool,
     pub(crate) repeating: Repeating,
+    pub(crate) reconnecting: reconnecting::Reconnecting,
     pub(crate) temporary: TemporaryFiles,
     /// See `MountOptions::history`.
     pub(crate) has_history: bool,
@@ -122,6 +124,7 @@ impl Core {
             space: LastKnown::default(),
             has_leases: options.cache,
             repeating: Repeating::default(),
+            reconnecting: reconnecting::Reconnecting::default(),
             temporary: TemporaryFiles::default(),
             has_history: options.history,
         }
@@ -375,6 +378,7 @@ impl Core {
     pub(crate) async fn readdir(
         &self,
         Descriptor { handle, inode }: Descriptor,
+        thread: u32,
         number: u64,
         content: ListContent,
     ) -> Result<Listing, Status> {
@@ -386,6 +390,7 @@ impl Core {
         match listed.await {
             Ok(mut listing) => {
                 self.hide_namesake(inode, &mut listing).await;
+                self.reconnecting.reveal(thread, inode, &mut listing);
                 inodes.saw_directory(inode, listing.since.asked);
                 Ok(listing)
             }

@@ -344,7 +344,7 @@ async fn a_cache_shrinks_while_a_disk_of_its_table_is_nearly_full() {
     for number in 10..30 {
         world.put(top, &number.to_string(), MIB).await.unwrap();
     }
-    for (chain, percent, left) in [(1, 84, 20), (9, 95, 20), (1, 86, 0)] {
+    for (chain, percent, left) in [(1, 84, 20), (9, 95, 20), (1, 88, 17)] {
         world.set_disk(ChainId(chain), percent);
         world.trim().await;
         assert_eq!(world.names(top).await.len(), left);

@@ -79,7 +79,7 @@ async fn random_operations_match_the_model_despite_crashes_and_failed_commits() 
     // The number of operations of all clients together.
     let steps = match std::env::var(crate::store::VARIABLE).as_deref() {
         Ok("embedded") => by_effort(3000, 60_000, 1_000_000),
-        Ok("fdb") => by_effort(3000, 5000, 100_000),
+        Ok("fdb" | "counting") => by_effort(3000, 5000, 100_000),
         _ => by_effort(10_000, 400_000, 20_000_000),
     };
     let world = run_clients(faults, steps).await;

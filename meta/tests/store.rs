@@ -1,15 +1,18 @@
-//! The store of the tests: in memory, or the one that `PENSTOCK_KV` names: `embedded` (on disk), or
-//! `fdb` (FoundationDB, or the substitute for its client library in `tests/fdb`). For each of these
-//! two, a test runs all others on it.
+//! The store of the tests: in memory, or the one that `PENSTOCK_KV` names: `embedded` (on disk),
+//! `fdb` (FoundationDB, or the substitute for its client library in `tests/fdb`), or `counting`
+//! (`round_trips`). For each of these three, a test runs all others on it.
 //!
 //! Most tests run in simulated time, which tokio advances whenever all tasks wait. It must not
 //! advance while a store works on threads of its own. tokio stops the clock while a blocking task
 //! runs, so such a task runs beside each call.
 
+mod round_trips;
+
 use std::{
     process::Command,
     sync::{Arc, mpsc},
     task::Poll,
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -21,7 +24,10 @@ use kv::{
     Transaction,
     embedded::{EmbeddedConfig, EmbeddedKv},
     mem::MemKv,
-    remote::{Answer, CommitRequest, Database, Priority, ReadVersion, RemoteKv},
+    remote::{
+        Answer, CommitRequest, Database, Priority, ReadVersion, RemoteKv,
+        simulated::{Behaviour, SimulatedDb},
+    },
 };
 use tempfile::TempDir;
 
@@ -29,20 +35,27 @@ pub(crate) const VARIABLE: &str = "PENSTOCK_KV";
 
 #[test]
 fn all_other_tests_pass_on_the_embedded_store() {
-    run_all_other_tests("embedded");
+    run_all_other_tests("embedded", &[]);
 }
 
 #[test]
 fn all_other_tests_pass_on_foundationdb() {
-    run_all_other_tests("fdb");
+    run_all_other_tests("fdb", &[]);
 }
 
-fn run_all_other_tests(store: &str) {
+#[test]
+fn all_other_tests_pass_on_a_store_that_counts_round_trips() {
+    // Each directory of a path needs a round trip, and this test has a deep one.
+    run_all_other_tests("counting", &["--skip", "from_the_inside_out"]);
+}
+
+fn run_all_other_tests(store: &str, options: &[&str]) {
     let mut suite = Command::new(std::env::current_exe().unwrap());
     // The substitute for FoundationDB makes one in 50 commits fail or have an unknown result.
     suite
         .args(["--quiet", "--skip", "budgets::"])
         .args(["--skip", "all_other_tests_pass_on"])
+        .args(options)
         .env(VARIABLE, store)
         .env("PENSTOCK_FDB_FAULTS", "50");
     let ended = suite.output().unwrap();
@@ -56,7 +69,10 @@ pub(crate) fn open() -> Arc<dyn Kv> {
         Err(_) | Ok("mem") => MemKv::new(),
         Ok("embedded") => Arc::new(Threaded::on_disk()),
         Ok("fdb") => fdb(),
-        Ok(other) => panic!("PENSTOCK_KV is `{other}`; there are `mem`, `embedded` and `fdb`"),
+        Ok("counting") => counting(),
+        Ok(other) => {
+            panic!("PENSTOCK_KV is `{other}`; there are `mem`, `embedded`, `fdb` and `counting`")
+        }
     }
 }
 
@@ -82,6 +98,20 @@ impl Threaded {
             _dir: dir,
         }
     }
+}
+
+fn counting() -> Arc<dyn Kv> {
+    let (env, zero) = (Env::real(), Duration::ZERO);
+    let database = SimulatedDb::new(
+        &env,
+        Behaviour {
+            read: zero,
+            commit: zero,
+            key: zero,
+            ..Behaviour::default()
+        },
+    );
+    RemoteKv::new(&env, Arc::new(round_trips::Counting(Arc::new(database))))
 }
 
 /// Uses a prefix that no other test has.

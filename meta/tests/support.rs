@@ -194,8 +194,8 @@ impl World {
         self.cluster.space.lock().disks = vec![DiskSpace {
             node,
             disk,
-            capacity_bytes: 100 << 30,
-            used_bytes: percent << 30,
+            capacity_bytes: 100 << 20,
+            used_bytes: percent << 20,
             failure: None,
             times: DiskTimes::default(),
         }];

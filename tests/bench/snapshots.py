@@ -2,31 +2,72 @@
 
 usage: scripts/bench snapshots large [FILES]                      snapshots and clones of a million files
        scripts/bench snapshots workspace [DIRECTORY=COMMAND...]   a clone of 50,000 files, then `git status` and a build in it
+       scripts/bench snapshots copies [FILES]                     sends 100 changes among 100,000 files, and reads 30 snapshots of them
 
 For other file systems, give the absolute path of a mount and the command that clones there, like '/mnt/moosefs=mfsmakesnapshot'.
 PENSTOCK_BIN names the program. Times include the start of the command.
 """
 
 import os
+import random
 import resource
 import statistics
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.request import urlopen
 
-from suite import PROGRAM, Cluster, isolate, run, script, seconds
+from suite import PROGRAM, TOP, Cluster, isolate, run, script, seconds
 
 MAKEFILE = "all: $(patsubst %.c,%.o,$(wildcard 0/*.c))\n\tar rc all.a $^\n"
 
 
-def large(mount, files):
-    top = mount / "large"
+def make_tree(top, files, per_directory):
     for number in range(1000):
-        (top / f"part/{number % 100}").mkdir(parents=True, exist_ok=True)
-        (top / f"part/{number % 100}/{number}").write_text("data")
+        (top / f"part/{number // per_directory}").mkdir(parents=True, exist_ok=True)
+        (top / f"part/{number // per_directory}/{number}").write_text("data")
     for number in range(1, files // 1000):
         run(PROGRAM, "clone", "--full", top / "part", top / str(number))
+
+
+def copies(cluster, files):
+    top = cluster.mount / "lab"
+    make_tree(top, files, 20)
+
+    def count(*words):
+        page = urlopen(f"http://{cluster.services()['meta-1']['admin_address']}/metrics").read().decode()
+        return sum(int(line.split()[-1]) for line in page.splitlines() if line[:1] != "#" and all(word in line for word in words))
+
+    def change(count):
+        for number in random.sample(range(1000, files), count):
+            (top / f"{number // 1000}/{number % 1000 // 20}/{number % 1000}").write_text("new data")
+
+    send = [PROGRAM, "snapshot", "send", top, "far", "--", TOP / "deploy/send/penstock-rsync", "far"]
+    print(f"first send of {files} files: {seconds(run, *send):.1f} s")
+    run("sh", "-c", "cp -a far plain; sync -f plain")
+    for night in range(3):
+        change(100)
+        before, took = count("net_requests_total", "meta.diff"), seconds(run, *send)
+        run(PROGRAM, "snapshot", "create", top, night)
+        plain = seconds(run, "rsync", "-a", f"{top}/.snapshots/{night}/", "plain")
+        print(f"send of 100 changes: {count('net_requests_total', 'meta.diff') - before} requests, {took:.2f} s; rsync -a: {plain:.2f} s")
+    run("diff", "-r", "-x", ".penstock-copy", "far", "plain")
+    for night in range(3, 30):
+        change(10)
+        run(PROGRAM, "snapshot", "create", top, night)
+    # The server also commits by itself, for example when it renews leases.
+    time.sleep(60)
+    before = count("kv_commits_total")
+    took = seconds(run, "du", "-s", *(f"{top}/.snapshots/{night}" for night in range(30)))
+    after = count("kv_commits_total")
+    time.sleep(took)
+    print(f"du of 30 snapshots: {took:.0f} s, {after - before} commits; idle for as long: {count('kv_commits_total') - after} commits")
+
+
+def large(mount, files):
+    top = mount / "large"
+    make_tree(top, files, 10)
     print(f"first snapshot of {files} files: {seconds(run, PROGRAM, 'snapshot', 'create', top, 'first'):.2f} s")
 
     def median(what, command, before=lambda: None):
@@ -69,12 +110,14 @@ def workspace(scratch, systems):
         print(f"| `{name}` | " + " | ".join(f"{it:.2f} s" for it in [*times, sum(times[1:])]) + " |", flush=True)
 
 
-if sys.argv[1:2] not in (["large"], ["workspace"]):
+if sys.argv[1:2] not in (["large"], ["workspace"], ["copies"]):
     sys.exit(__doc__)
-script("packages", "git:git", "make:make", "gcc:gcc")
+script("packages", "git:git", "make:make", "gcc:gcc", "rsync:rsync")
 isolate()
 with Cluster("--storage", 3, "--replicas", 3) as cluster:
     if sys.argv[1] == "large":
         large(cluster.mount, int((sys.argv[2:] or [1_000_000])[0]))
+    elif sys.argv[1] == "copies":
+        copies(cluster, int((sys.argv[2:] or [100_000])[0]))
     else:
         workspace(Path.cwd(), [(cluster.mount, f"{PROGRAM} clone"), *(it.split("=", 1) for it in sys.argv[2:])])

@@ -284,11 +284,15 @@ fn word(kind: FileKind) -> String {
 }
 
 async fn remove_tree(client: &Client, path: &str, json: bool) -> anyhow::Result<()> {
-    let names = names(path)?;
+    let start = if path.starts_with('/') { "/" } else { "./" };
+    let rooted = format!("/{}", path.trim_start_matches("./"));
+    let names = names(&rooted)?;
     let Some((name, above)) = names.split_last() else {
-        bail!("the root of the file system cannot be removed");
+        bail!(
+            "the root of the file system cannot be removed, and neither can the working directory"
+        );
     };
-    let parent = find(client, &format!("/{}", above.join("/"))).await?;
+    let parent = find(client, &format!("{start}{}", above.join("/"))).await?;
     let found = lookup(client, parent.id, name, path).await?;
     if found.kind() != FileKind::Directory {
         bail!(

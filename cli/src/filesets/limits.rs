@@ -82,8 +82,9 @@ pub(super) async fn change(
     limits: Option<Limits>,
     includes_content: bool,
 ) -> anyhow::Result<()> {
+    let whole = std::path::absolute(path)?;
     let limits = limits.map(|it| Limits {
-        path: path.to_owned(),
+        path: whole.display().to_string(),
         ..it
     });
     let request = SetLimitsRequest {

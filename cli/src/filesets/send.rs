@@ -37,6 +37,7 @@ pub(super) async fn run(env: &Env, args: &SendArgs, is_json: bool) -> anyhow::Re
             &format!("{} is not sent to {name} any more", top.display()),
         );
     }
+    let (mut removed, mut changed) = (0, 0);
     loop {
         let begun = with_progress(
             env,
@@ -50,11 +51,10 @@ pub(super) async fn run(env: &Env, args: &SendArgs, is_json: bool) -> anyhow::Re
         if sending.is_repeated {
             out::progress("the last run has not ended, so its snapshot is sent first");
         }
-        let (removed, changed) = copy(env, &filesets, &top, &sending, args)
+        let counts = copy(env, &filesets, &top, &sending, args)
             .await
-            .with_context(|| {
-                format!("the copy at {name} is not complete; run this command again. If the cause is a file in the snapshot {}, mend the file and remove that snapshot first", super::shown(&sending.snapshot.name))
-            })?;
+            .with_context(|| format!("the copy at {name} is not complete"))?;
+        (removed, changed) = (removed + counts.0, changed + counts.1);
         let (is_repeated, snapshot) = (sending.is_repeated, super::shown(&sending.snapshot.name));
         filesets
             .finish_send(&top, sending)
@@ -99,8 +99,12 @@ async fn copy(
     let lists = with_progress(env, filesets.changes(top, sending), || {
         "listing what has changed".to_owned()
     })
-    .await
-    .map_err(failed("compare", top))?;
+    .await;
+    if lists.is_err() && !sending.is_repeated {
+        // If this fails too, the next run repeats the snapshot.
+        filesets.cancel_send(top, sending).await.ok();
+    }
+    let lists = lists.map_err(failed("compare", top))?;
     let counts = (lists.removed.len(), lists.changed.len());
     let mut command = Command::new(&args.command[0]);
     command
@@ -138,6 +142,10 @@ async fn copy(
     )
     .await?;
     let status = ended.with_context(|| format!("cannot run {program}"))?;
-    anyhow::ensure!(status.success(), "{program} has failed with {status}");
+    anyhow::ensure!(
+        status.success(),
+        "{program} has failed with {status}; run this command again. If the cause is a file in the snapshot {}, mend the file and remove that snapshot first",
+        super::shown(&sending.snapshot.name)
+    );
     Ok(counts)
 }

@@ -198,6 +198,20 @@ impl Filesets {
         self.remove_sent(top, &record.name, snapshot.number).await
     }
 
+    /// Gives up a snapshot that no command has got, so that the next run need not repeat it.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if another run has changed the record.
+    pub async fn cancel_send(&self, top: &Path, sending: &Sending) -> Result<(), Status> {
+        let new = Transfer {
+            pending: None,
+            ..sending.record.clone()
+        };
+        self.ask::<RecordTransfer>(top, &[Some(sending.record.clone()), Some(new)])
+            .await?;
+        self.remove_snapshot(top, &sending.snapshot.name).await
+    }
+
     /// Forgets a destination, and removes its snapshots here.
     ///
     /// # Errors

@@ -55,6 +55,11 @@ impl Adapter {
         let deferred = self.deferred.clone();
         let work = move |core: Arc<Core>| async move {
             let place = Name::new(parent, &name);
+            if place.name == b".."
+                && let Ok(it) = Box::pin(core.files.stat(&identity, parent)).await
+            {
+                core.reconnecting.left(header.thread, it.value);
+            }
             let found = match earlier {
                 Some(status) => Err(status),
                 None if is_repeated => {
@@ -283,7 +288,7 @@ impl Adapter {
         };
         let (offset, size) = (arguments.offset, arguments.size);
         let work = move |core: Arc<Core>| async move {
-            let listed = core.readdir(directory, offset, ListContent::Names);
+            let listed = core.readdir(directory, header.thread, offset, ListContent::Names);
             replies::names(listed.await, size, reply);
         };
         self.run(header, Needs::Metadata, "readdir", work);
@@ -296,7 +301,7 @@ impl Adapter {
         };
         let (offset, size, caller) = (arguments.offset, arguments.size, self.caller(header));
         let work = move |core: Arc<Core>| async move {
-            let listed = core.readdir(directory, offset, ListContent::Attributes);
+            let listed = core.readdir(directory, header.thread, offset, ListContent::Attributes);
             let listed = listed.await;
             replies::attributes(&core, directory.inode, listed, caller, size, reply);
         };

@@ -123,6 +123,28 @@ fn has_directory(dentries: &[Option<Dentry>; 2]) -> bool {
         .any(|it| it.kind == FileKind::Directory)
 }
 
+/// Whether a name leads to one inode in two snapshots, which was last changed before both. That is
+/// true of most names, and needs no search for saved records.
+async fn is_older_than_both(
+    txn: &mut dyn Transaction,
+    sides: &[Side; 2],
+    dentries: &[Option<Dentry>; 2],
+) -> Result<bool, MetaError> {
+    let ([Side::Snapshot(old), Side::Snapshot(new)], [Some(one), Some(other)]) = (sides, dentries)
+    else {
+        return Ok(false);
+    };
+    if one.inode != other.inode || sides.iter().any(Side::is_unfilled) {
+        return Ok(false);
+    }
+    let present = store::inode::load_unsaved(txn, one.inode, ReadMode::Snapshot).await?;
+    Ok(present.is_some_and(|inode| {
+        [old, new]
+            .iter()
+            .all(|it| store::inode::view::belongs_to(&inode, it.snapshot))
+    }))
+}
+
 /// Compares a name, unless it gets a page of its own.
 async fn compare_files(
     txn: &mut dyn Transaction,
@@ -130,7 +152,7 @@ async fn compare_files(
     name: &[u8],
     dentries: &[Option<Dentry>; 2],
 ) -> Result<Option<DiffEntry>, MetaError> {
-    if has_directory(dentries) {
+    if has_directory(dentries) || is_older_than_both(txn, sides, dentries).await? {
         return Ok(None);
     }
     let old = sides[0].load(txn, dentries[0].clone()).await?;

@@ -14,7 +14,7 @@ use crate::error::MetaError;
 /// A tenth of what a transaction may write, so the last item always fits.
 const BYTES_MAX: usize = kv::limits::TRANSACTION_BYTES_MAX / 10;
 /// A fifth of the time that a transaction may take.
-const TIME_MAX: Duration = Duration::from_secs(1);
+pub(crate) const TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Runs `work` for the first items, and returns their results. **It can end after any item,** so
 /// the caller continues behind the last result. `Transaction::batch_size` says how many items to

@@ -59,6 +59,10 @@ async fn fullest_quotas(kv: &dyn Kv) -> Result<Vec<QuotaUse>, MetaError> {
             return Ok(fullest);
         };
         after = Some(*last);
+        kv::rehearse(txn, &page, |txn, (id, _)| {
+            Box::pin(store::limit::used(txn, *id))
+        })
+        .await;
         for (id, limits) in page
             .into_iter()
             .filter(|(id, _)| id.kind == LimitKind::Quota)

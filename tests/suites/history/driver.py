@@ -23,6 +23,8 @@ USERS = [1000, 1001, 1002]
 NAMES = ["a", "b", "c", "d", "-e\nf", os.fsdecode(b"\xff")]
 CHUNK = 64 << 10
 COPIES_MAX = 4
+# Each step would take longer and longer if the trees could grow without a limit.
+FILES_MAX = 30
 MODEL = Path("model").absolute()
 MOUNTS = [Path(name).absolute() for name in ["mnt", "second", "third"]]
 # Its key reaches only /home, and cannot act as root.
@@ -56,6 +58,12 @@ def write(path, offset, data):
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644), "wb") as file:
         file.seek(offset)
         file.write(data)
+
+
+def move(source, target):
+    """Looks first, as mv does. Linux cannot follow a directory to its new place during a rename (docs/use/limits.md)."""
+    os.path.lexists(source), os.path.lexists(target)
+    os.rename(source, target)
 
 
 class User:
@@ -106,7 +114,7 @@ class User:
             "mkdir": lambda root: os.mkdir(root / one),
             "truncate": lambda root: os.truncate(root / one, offset),
             "unlink": lambda root: os.unlink(root / one),
-            "rename": lambda root: os.rename(root / one, root / other),
+            "rename": lambda root: move(root / one, root / other),
             "link": lambda root: os.link(root / one, root / other),
             "symlink": lambda root: os.symlink(f"/missing/{offset}", root / one),
             "chmod": lambda root: os.chmod(root / one, mode),
@@ -121,6 +129,9 @@ class User:
         run("cp", "-a", MODEL / self.work, self.snapshots[name])
 
     def snapshot(self):
+        while len(paths := sorted((MODEL / self.work).rglob("*"))) > FILES_MAX:
+            path = random.choice(paths).relative_to(MODEL)
+            self.in_both(lambda root: shutil.rmtree(root / path) if (root / path).is_dir() else os.unlink(root / path))
         self.command("snapshot", "create", self.work, name := str(next(NUMBERS)))
         self.keep_copy(name)
         while len(self.snapshots) > COPIES_MAX:
@@ -143,7 +154,7 @@ class User:
         compare(self.work)
 
     def clone(self):
-        name, clone, is_full = random.choice([None, *self.snapshots]), self.top / f"clone-{next(NUMBERS)}", random.random() < 0.5
+        name, clone, is_full = random.choice([None, *self.snapshots]), self.top / f"clone-{next(NUMBERS):06}", random.random() < 0.5
         source = self.work / ".snapshots" / name if name else self.work
         # In a quota, only root makes lazy clones.
         self.command("clone", source, clone) if is_full else penstock("clone", MOUNTS[0] / source, MOUNTS[0] / clone)

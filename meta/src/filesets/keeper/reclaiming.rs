@@ -1,13 +1,13 @@
 //! Drops entries of the trash: when their time is over, when they exceed a quota, and when disks
 //! are full (protocol TS2, HI6, HI7).
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 
 use kv::{Kv as _, ReadMode, Transaction};
 use types::{
-    fileset::FilesetId,
+    fileset::{FilesetId, Policy},
     id::{ChainTableId, InodeId},
-    limit::{Amount, LimitId},
+    limit::{Amount, LimitId, Limits},
 };
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     service::Namespace,
     store::{
         filesets::{
-            fileset, references,
+            fileset, inner, references,
             trash::{self, Account, TrashEntry},
         },
         limit,
@@ -26,9 +26,6 @@ use crate::{
 
 /// The most entries that one transaction drops.
 const BATCH: usize = 128;
-/// The removals that their own quotas may not have looked at yet: their age and their number.
-const RECENT_NS: u64 = 10_000_000_000;
-const RECENT_MAX: usize = 1024;
 
 /// Drops the first of these entries, and notes that in their filesets. Returns their number.
 async fn drop_entries(
@@ -70,49 +67,59 @@ pub(super) async fn expire(
     Ok(drop_entries(txn, ctx, &entries, false).await? > 0)
 }
 
+/// The limits of a quota and its trash, if that exceeds them.
+async fn excess(
+    txn: &mut dyn Transaction,
+    top: InodeId,
+) -> Result<Option<(Limits, Amount)>, MetaError> {
+    let kept = trash::amount(txn, Account::Quota(top)).await?;
+    let limits = limit::load(txn, LimitId::quota(top)).await?;
+    Ok(limits
+        .filter(|it| it.free(kept).is_none())
+        .map(|it| (it, kept)))
+}
+
+/// The deepest quota below `top` that its trash exceeds, or else `top`.
+async fn deepest_excess(txn: &mut dyn Transaction, top: InodeId) -> Result<InodeId, MetaError> {
+    let (mut found, mut level) = (top, vec![top]);
+    while !level.is_empty() {
+        kv::rehearse(txn, &level, |txn, it| Box::pin(excess(txn, *it))).await;
+        kv::rehearse(txn, &level, |txn, it| {
+            Box::pin(inner::all(txn, *it, Policy::Quota))
+        })
+        .await;
+        for directory in std::mem::take(&mut level) {
+            if excess(txn, directory).await?.is_some() {
+                found = directory;
+            }
+            level.extend(inner::all(txn, directory, Policy::Quota).await?);
+        }
+    }
+    Ok(found)
+}
+
 /// Drops the oldest entries of a quota while they exceed it. Returns whether there may be more.
 pub(super) async fn trim(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    top: InodeId,
+    mut top: InodeId,
 ) -> Result<bool, MetaError> {
+    if excess(txn, top).await?.is_some() {
+        // Inner quotas go first, so that the excess of one user does not cost others their trash.
+        top = deepest_excess(txn, top).await?;
+    }
     let account = Account::Quota(top);
-    let mut kept = trash::amount(txn, account).await?;
-    if kept.files == 0 {
-        trash::clear_sums(txn, account);
-    }
-    let limits = limit::load(txn, LimitId::quota(top))
-        .await?
-        .unwrap_or_default();
-    if limits.free(kept).is_some() {
-        return Ok(false);
-    }
-    let limit = txn.batch_size(BATCH);
-    // Inner quotas go first, so that the excess of one user does not cost others their trash.
-    let recent = trash::since(
-        txn,
-        account,
-        ctx.now_ns.saturating_sub(RECENT_NS),
-        RECENT_MAX,
-    )
-    .await?;
-    let inner = BTreeSet::from_iter(
-        recent
-            .into_iter()
-            .flat_map(|it| it.quotas.into_iter().skip_while(|it| *it != top).skip(1)),
-    );
-    for inner in inner {
-        if Box::pin(trim(txn, ctx, inner)).await? {
-            return Ok(true);
+    let Some((limits, mut kept)) = excess(txn, top).await? else {
+        if trash::oldest(txn, account, None, 1).await?.is_empty() {
+            trash::clear_sums(txn, account);
         }
-    }
+        return Ok(false);
+    };
+    let limit = txn.batch_size(BATCH);
     let mut entries = trash::oldest(txn, account, None, limit).await?;
     entries.retain(|entry| {
         let goes = limits.free(kept).is_none();
-        kept = kept.minus(Amount {
-            bytes: entry.bytes,
-            files: 1,
-        });
+        kept = kept.minus(entry.amount(account));
         goes
     });
     Ok(drop_entries(txn, ctx, &entries, true).await? > 0)

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use common::env::Instant;
-use kv::{ReadMode, transact};
+use kv::{ReadMode, Transaction, transact};
 use types::{
     envelope::RequestFields,
     id::{ClientId, InodeId, RequestId},
@@ -110,15 +110,9 @@ impl Namespace {
             Box::pin(async move {
                 let files = limit::held(txn, top, after, ASKED_MAX).await?;
                 let mut holders = BTreeSet::new();
+                kv::rehearse(txn, &files, |txn, it| Box::pin(clients_of(txn, *it))).await;
                 for inode in &files {
-                    let sessions = store::session::elsewhere(
-                        txn,
-                        *inode,
-                        ClientId(0),
-                        false,
-                        ReadMode::Snapshot,
-                    );
-                    holders.extend(sessions.await?.iter().map(|it| (it.client, *inode)));
+                    holders.extend(clients_of(txn, *inode).await?);
                 }
                 Ok::<_, MetaError>((files.last().copied(), holders))
             })
@@ -166,4 +160,14 @@ impl Namespace {
         self.end_closed(&ctx.open_elsewhere, deadline).await;
         Ok(evicted)
     }
+}
+
+/// The clients that have a session of a file, each with that file.
+async fn clients_of(
+    txn: &mut dyn Transaction,
+    file: InodeId,
+) -> Result<Vec<(ClientId, InodeId)>, MetaError> {
+    let sessions =
+        store::session::elsewhere(txn, file, ClientId(0), false, ReadMode::Snapshot).await?;
+    Ok(sessions.iter().map(|it| (it.client, file)).collect())
 }

@@ -11,7 +11,7 @@ use types::{
 use super::counting;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    ops::{Context, Operation, batch},
     store::limit::{self, Counter, LimitMember},
 };
 
@@ -39,15 +39,12 @@ impl Operation for NoteUses {
         }
         // The rest is dropped if the store is so slow that batches have become too old. Uses only
         // improve the order of removals.
-        let uses = uses.iter().take(txn.batch_size(USES_MAX));
-        kv::rehearse(txn, uses.clone(), |txn, (inode, used)| {
+        let uses = &uses[..txn.batch_size(USES_MAX).min(uses.len())];
+        batch::each(txn, ctx, uses, |txn, ctx, (inode, used)| {
             Box::pin(note(txn, ctx, *inode, used))
         })
-        .await;
-        for (inode, used) in uses {
-            note(txn, ctx, *inode, used).await?;
-        }
-        Ok(())
+        .await
+        .map(drop)
     }
 }
 

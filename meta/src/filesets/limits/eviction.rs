@@ -476,7 +476,10 @@ impl<'a> Eviction<'a> {
 
     /// Continues the walk of the search, if there is one, as far as one transaction can.
     async fn walk(&mut self) -> Result<(), MetaError> {
+        // Each directory needs round trips of its own.
+        let until = self.ctx.env.now() + batch::TIME_MAX;
         while self.visits < self.page * PAGES_MAX
+            && self.ctx.env.now() < until
             && let Some(mut walk) = self.search.walk.take()
         {
             if limit::load_member(self.txn, walk.whole).await? != walk.member

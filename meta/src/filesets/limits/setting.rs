@@ -16,7 +16,7 @@ use super::{count, counting};
 use crate::{
     error::MetaError,
     filesets::{membership, policies},
-    ops::{Context, Operation, resolve},
+    ops::{Context, Operation, batch, resolve},
     rules::permission,
     store::{
         self,
@@ -275,11 +275,11 @@ impl Operation for ListLimits {
         ctx: &Context<'_>,
         after: &Option<LimitId>,
     ) -> Result<Vec<LimitedDirectory>, MetaError> {
-        let mut all = Vec::new();
-        for (id, limits) in limit::list(txn, *after, PAGE).await? {
-            all.push(shown(txn, ctx, id, limits).await?);
-        }
-        Ok(all)
+        let page = limit::list(txn, *after, PAGE).await?;
+        batch::each(txn, ctx, &page, |txn, ctx, (id, limits)| {
+            Box::pin(shown(txn, ctx, *id, limits.clone()))
+        })
+        .await
     }
 }
 

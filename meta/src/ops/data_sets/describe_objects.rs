@@ -12,7 +12,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, check_superuser},
+    ops::{Context, Operation, batch, check_superuser},
     store,
 };
 
@@ -26,16 +26,11 @@ impl Operation for DescribeObjects {
         request: &Vec<InodeId>,
     ) -> Result<Vec<Option<Described>>, MetaError> {
         check_superuser(ctx)?;
-        let inodes = request.iter().take(txn.batch_size(LISTED_MAX));
-        kv::rehearse(txn, inodes.clone(), |txn, inode| {
+        let inodes = &request[..txn.batch_size(LISTED_MAX).min(request.len())];
+        batch::each(txn, ctx, inodes, |txn, _, inode| {
             Box::pin(describe(txn, *inode))
         })
-        .await;
-        let mut all = Vec::new();
-        for inode in inodes {
-            all.push(describe(txn, *inode).await?);
-        }
-        Ok(all)
+        .await
     }
 }
 

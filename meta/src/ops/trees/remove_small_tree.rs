@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Name,
+    inode::Inode,
     rpc::meta::{NameRequest, RemoveSmallTree},
 };
 
@@ -44,12 +45,26 @@ impl Operation for RemoveSmallTree {
         else {
             return Ok(false);
         };
-        for (NameRequest { parent, name }, directory) in below {
-            let parent = store::inode::require(txn, parent, ReadMode::Serializable).await?;
-            store::dentry::set(txn, &parent, &name, None).await?;
-            remove_tree::close(txn, ctx, directory, Name::new(parent.id, &name)).await?;
+        let fork = &ctx.fork();
+        kv::rehearse(txn, &below, |txn, (name, it)| {
+            Box::pin(close(txn, fork, name, it.clone()))
+        })
+        .await;
+        for (name, directory) in below {
+            close(txn, ctx, &name, directory).await?;
         }
         naming::remove_directory(txn, ctx, &above, &request.name, top).await?;
         Ok(true)
     }
+}
+
+async fn close(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    NameRequest { parent, name }: &NameRequest,
+    directory: Inode,
+) -> Result<(), MetaError> {
+    let parent = store::inode::require(txn, *parent, ReadMode::Serializable).await?;
+    store::dentry::set(txn, &parent, name, None).await?;
+    remove_tree::close(txn, ctx, directory, Name::new(parent.id, name)).await
 }

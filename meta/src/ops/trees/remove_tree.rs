@@ -34,7 +34,7 @@ const NAMES: usize = 128;
 /// The most names that one transaction checks. A checkpoint of a thousand ranks with four files
 /// each has fewer.
 pub const NAMES_MAX: usize = 4096;
-/// The most directories below the top. Each needs round trips of its own to a remote store.
+/// The most directories below the top.
 pub const DIRECTORIES_MAX: usize = 256;
 
 #[async_trait]
@@ -107,28 +107,55 @@ pub(super) async fn check_tree(
     top: &Inode,
     checks: Checks,
 ) -> Result<Option<Directories>, MetaError> {
-    let (mut below, mut unchecked, mut names_left) = (Vec::new(), vec![top.clone()], NAMES_MAX);
-    while let Some(directory) = unchecked.pop() {
-        if checks == Checks::Rights {
-            snapshots::release_top(txn, ctx, &directory).await?;
+    let (mut below, mut level, mut names_left) = (Vec::new(), vec![top.clone()], NAMES_MAX);
+    while !level.is_empty() {
+        if txn.is_remote() {
+            let (fork, limit) = (&ctx.fork(), NAMES.max(names_left / level.len()));
+            kv::rehearse(txn, &level, |txn, it| {
+                Box::pin(check_directory(txn, fork, it, checks, limit))
+            })
+            .await;
         }
-        // Its owner could remove whatever it will get, so a clone is not filled for this
-        // (protocol CL3).
-        if permission::check_owner(ctx.identity(), &directory).is_err() {
-            view::check_filled(&directory)?;
-        }
-        let Some(names) = list(txn, &directory, names_left).await? else {
-            return Ok(None);
-        };
-        names_left -= names.len();
-        let found = check_names(txn, ctx, &directory, names, checks).await?;
-        unchecked.extend(found.iter().map(|(_, inode)| inode.clone()));
-        below.extend(found);
-        if below.len() > DIRECTORIES_MAX {
-            return Ok(None);
+        for directory in std::mem::take(&mut level) {
+            let Some((names, found)) =
+                check_directory(txn, ctx, &directory, checks, names_left).await?
+            else {
+                return Ok(None);
+            };
+            names_left -= names;
+            level.extend(found.iter().map(|(_, inode)| inode.clone()));
+            below.extend(found);
+            if below.len() > DIRECTORIES_MAX {
+                return Ok(None);
+            }
         }
     }
     Ok(Some(below))
+}
+
+/// Returns the number of its names, and the directories among them. `None` above `limit` names.
+async fn check_directory(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: &Inode,
+    checks: Checks,
+    limit: usize,
+) -> Result<Option<(usize, Directories)>, MetaError> {
+    if checks == Checks::Rights {
+        snapshots::release_top(txn, ctx, directory).await?;
+    }
+    // Its owner could remove whatever it will get, so a clone is not filled for this
+    // (protocol CL3).
+    if permission::check_owner(ctx.identity(), directory).is_err() {
+        view::check_filled(directory)?;
+    }
+    let Some(names) = list(txn, directory, limit).await? else {
+        return Ok(None);
+    };
+    Ok(Some((
+        names.len(),
+        check_names(txn, ctx, directory, names, checks).await?,
+    )))
 }
 
 /// Checks that the caller may list a directory and remove these names from it. Returns the
@@ -178,7 +205,12 @@ async fn list(
     let mut names: Vec<Named> = Vec::new();
     loop {
         let after = names.last().map_or(&[][..], |(name, _)| name);
-        let wanted = limit + 1 - names.len();
+        // A rehearsal helps only if it has asked for the same first page.
+        let wanted = if names.is_empty() {
+            NAMES
+        } else {
+            limit + 1 - names.len()
+        };
         let (page, more) = store::dentry::list(txn, directory.id, after, wanted).await?;
         names.extend(page);
         if names.len() > limit {

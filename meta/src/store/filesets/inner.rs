@@ -48,3 +48,22 @@ pub async fn next(
     let found = INNER.list(txn, range, 1, ReadMode::Serializable).await?;
     Ok(found.first().map(|((_, child), _)| InodeId(*child)))
 }
+
+/// All subdirectories that may lead to a policy. Conflicts with nothing.
+pub async fn all(
+    txn: &mut dyn Transaction,
+    parent: InodeId,
+    policy: Policy,
+) -> Result<Vec<InodeId>, MetaError> {
+    let found = INNER
+        .all(
+            txn,
+            INNER.within((parent.0, policy as u64)),
+            ReadMode::Snapshot,
+        )
+        .await?;
+    Ok(found
+        .iter()
+        .map(|((_, child), _)| InodeId(*child))
+        .collect())
+}

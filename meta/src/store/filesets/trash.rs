@@ -5,7 +5,7 @@
 //! - `TRST` + `Account` + time + inode id + `is_last` + the key of the entry -> nothing.
 //! - `TRSI` + inode id -> `Saved`, once no session keeps the inode. It has the references of a
 //!   present record.
-//! - `TRSB` + `Account` + 0 or 1 -> the bytes or the number of its entries, little-endian.
+//! - `TRSB` + `Account` + 0 or 1 -> the bytes or the files of its entries, little-endian.
 
 use kv::{KeyRange, ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
@@ -112,13 +112,30 @@ impl TrashEntry {
             .chain([Account::Fileset(self.fileset)])
     }
 
+    /// What it adds to an account. A quota counts inodes, so further names of a file are free.
+    pub fn amount(&self, account: Account) -> Amount {
+        Amount {
+            bytes: self.bytes,
+            files: (self.is_last || !matches!(account, Account::Quota(_))).into(),
+        }
+    }
+
+    fn count(&self, txn: &mut dyn Transaction, account: Account, sign: i64) {
+        let Amount { bytes, files } = self.amount(account);
+        for (index, number) in [(0, bytes), (1, files)] {
+            txn.atomic_add(
+                &account.key(BYTES, &[index]),
+                number.cast_signed().wrapping_mul(sign),
+            );
+        }
+    }
+
     /// Writes the entry.
     pub fn store(&self, txn: &mut dyn Transaction) {
         txn.set(&self.key(), &codec::encode(self));
         for account in self.accounts() {
             txn.set(&self.key_by_time(account), b"");
-            txn.atomic_add(&account.key(BYTES, &[0]), self.bytes.cast_signed());
-            txn.atomic_add(&account.key(BYTES, &[1]), 1);
+            self.count(txn, account, 1);
         }
     }
 
@@ -128,11 +145,7 @@ impl TrashEntry {
         txn.clear(&self.key());
         for account in self.accounts() {
             txn.clear(&self.key_by_time(account));
-            txn.atomic_add(
-                &account.key(BYTES, &[0]),
-                self.bytes.wrapping_neg().cast_signed(),
-            );
-            txn.atomic_add(&account.key(BYTES, &[1]), -1);
+            self.count(txn, account, -1);
         }
     }
 }
@@ -175,32 +188,10 @@ pub async fn oldest(
     limit: usize,
 ) -> Result<Vec<TrashEntry>, MetaError> {
     let start = account.key(BY_TIME, &[]);
-    by_time(
-        txn,
-        account,
+    let range = keys::after(
+        KeyRange::prefix(&start),
         &last.map_or(start, |it| it.key_by_time(account)),
-        limit,
-    )
-    .await
-}
-
-/// The first entries of an account that were removed at this time or later.
-pub async fn since(
-    txn: &mut dyn Transaction,
-    account: Account,
-    time_ns: u64,
-    limit: usize,
-) -> Result<Vec<TrashEntry>, MetaError> {
-    by_time(txn, account, &account.key(BY_TIME, &[time_ns]), limit).await
-}
-
-async fn by_time(
-    txn: &mut dyn Transaction,
-    account: Account,
-    after: &[u8],
-    limit: usize,
-) -> Result<Vec<TrashEntry>, MetaError> {
-    let range = keys::after(KeyRange::prefix(&account.key(BY_TIME, &[])), after);
+    );
     let items = first(txn, range, limit, ReadMode::Snapshot).await?;
     let keys = items.iter().map(|(key, _)| Ok(split::<6>(key)?.1.to_vec()));
     let keys = keys.collect::<Result<Vec<_>, MetaError>>()?;

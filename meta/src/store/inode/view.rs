@@ -44,23 +44,18 @@ pub async fn find(
     id: InodeId,
     mode: ReadMode,
 ) -> Result<Option<Seen>, MetaError> {
-    let (seen, membership) = match past::inode(txn, id, snapshot.number).await? {
-        Some(saved) => {
-            let membership = saved.inode.rare.membership.clone();
-            (Seen::Saved(saved), membership)
-        }
-        None => {
-            let Some(inode) = super::load_unsaved(txn, id, mode).await? else {
-                return Ok(None);
-            };
-            let membership = inode.rare.membership.clone();
-            (Seen::Present(inode), membership)
-        }
-    };
-    Ok(
-        (membership.stamp < snapshot.number && membership.filesets.contains(&snapshot.fileset))
-            .then_some(seen),
-    )
+    Ok(match past::inode(txn, id, snapshot.number).await? {
+        Some(saved) => belongs_to(&saved.inode, snapshot).then_some(Seen::Saved(saved)),
+        None => super::load_unsaved(txn, id, mode)
+            .await?
+            .filter(|it| belongs_to(it, snapshot))
+            .map(Seen::Present),
+    })
+}
+
+/// Whether a record is older than a snapshot, and lies in its fileset.
+pub fn belongs_to(inode: &Inode, snapshot: SnapshotId) -> bool {
+    inode.rare.membership.stamp < snapshot.number && inode.filesets().contains(&snapshot.fileset)
 }
 
 /// The top of the snapshot of an id below one, and the record of its source.

@@ -13,6 +13,12 @@ rm lab/d; mkdir -p lab/d/e; head -c 8M /dev/urandom >lab/d/e/large
 fails_with "not complete" send
 rm lab/d/e/large lab/link; penstock snapshot remove lab "$(ls lab/.snapshots | tail -1)"
 PENSTOCK_OVERWRITE=1 send 2>"$T/said"; grep "all files are compared" "$T/said"; same lab "$T/far/copy"; [ "$(ls "$T/etc/e")" = passwd ]
+rm -r lab/d; ln lab/elsewhere/f lab/d; send; same lab "$T/far/copy"
+rm -r "$T"/far/copy/*; send; same lab "$T/far/copy"
+# A path that no program can copy stops only the runs that see it.
+(cd lab; for _ in {1..20}; do mkdir "$(printf %0250d 0)"; cd -P 0*; done); fails_with "4096 bytes" send; rm -r lab/0*; send
+mkdir -p "$T/disk/lost+found" other; touch other/a; penstock snapshot send other far -- penstock-rsync "$T/disk"; ls "$T"/disk/{a,lost+found}
+echo >>"$T/disk/.penstock-copy"; fails_with "damaged mark" penstock snapshot send other far -- penstock-rsync "$T/disk"
 # Neither another source nor an older copy passes for the right one.
 mkdir empty; fails_with "not the last copy" penstock snapshot send empty far -- penstock-rsync "$T/far/copy"
 cp -a "$T/far/copy" "$T/older"; send; fails_with "not the last copy" penstock snapshot send lab far -- penstock-rsync "$T/older"

@@ -8,7 +8,7 @@ penstock fileset set lab --trash 1d
 penstock snapshot create lab one
 penstock fileset set /lab --max-files 1000
 penstock snapshot create lab two
-penstock admin file remove-tree /lab/data
+penstock admin file remove-tree lab/data
 penstock trash restore lab/data | grep 'restored 301 names'
 penstock admin file remove-tree /lab/data
 penstock snapshot restore lab one

@@ -42,6 +42,9 @@ const MEMORY: u64 = 8 << 20;
 const READ_MAX: Duration = Duration::from_secs(5);
 /// The most additional memory of the mount: the buffers of large I/Os, and the write buffer.
 const MOUNT_BYTES_MAX: u64 = 1 << 30;
+/// The attack pauses above this. A closed ring stays until its writes are done (protocol U9), so on
+/// a slow disk it would reach the limit of rings, and leave work for a minute.
+const DESCRIPTORS_MAX: usize = 256;
 
 /// A connection to the mount that follows the rules only as far as it likes.
 struct Session(OwnedFd);
@@ -138,11 +141,16 @@ fn scribble(
 }
 
 /// Attacks the mount until `is_over`. Returns how many random values were written.
-fn attack(mount: &Path, own: &File, seed: u64, is_over: &AtomicBool) -> u64 {
+fn attack(mount: &Path, pid: u32, own: &File, seed: u64, is_over: &AtomicBool) -> u64 {
     let socket = fs::read_link(mount.join("3fs-virt/socket")).expect("the mount has rings");
     let (mut rng, mut writes) = (SmallRng::seed_from_u64(seed), 0);
     let is_over = || is_over.load(Ordering::Relaxed);
     while !is_over() {
+        let open = fs::read_dir(format!("/proc/{pid}/fd")).expect("the mount lives");
+        if open.count() > DESCRIPTORS_MAX {
+            wait::pause(Duration::from_millis(10));
+            continue;
+        }
         let (session, id) = Session::new(&socket).expect("the mount accepts programs");
         let memory = Command::MakeMemory {
             id: rng.random(),
@@ -189,7 +197,7 @@ fn a_hostile_program_harms_only_itself() {
     let (registered, over) = (program.register(&victim), AtomicBool::new(false));
     let before = (death::open_in(pid), process::memory_bytes(pid));
     let (longest, reads, writes) = std::thread::scope(|scope| {
-        let attacker = scope.spawn(|| attack(&mount, &own_file, seed, &over));
+        let attacker = scope.spawn(|| attack(&mount, pid, &own_file, seed, &over));
         let (begin, mut longest, mut reads) = (wait::now(), Duration::ZERO, 0);
         while begin.elapsed() < Duration::from_secs(seconds) && !attacker.is_finished() {
             let (started, offset) = (wait::now(), reads * 4096 % MIB);

@@ -41,9 +41,15 @@ impl Batch {
         if let Some((first, ..)) = self.reads.iter().flatten().next() {
             kind.count(&shared, first, bytes as u64, self.reads.len() as u64);
         }
-        let memory = shared.budget.take(kind.tenant, kind.priority, bytes).await;
+        let (mut memory, mut permit) = (None, None);
+        // The only read of a ring does not wait behind what other rings of its user have queued,
+        // which can take a slow disk many seconds. The limit of rings bounds these reads.
+        if self.share.is_some() || self.reads.len() > 1 {
+            memory = Some(shared.budget.take(kind.tenant, kind.priority, bytes).await);
+            permit = Some(files.admit(kind.tenant, Needs::Storage).await);
+        }
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
-        let errno = match files.admit(kind.tenant, Needs::Storage).await {
+        let errno = match permit.transpose() {
             Ok(_permit) => match files.operation(self.read(&shared, results, memory, started)) {
                 Some(limited) => {
                     let request = trace::Request {
@@ -68,7 +74,7 @@ impl Batch {
         &mut self,
         shared: &RingSessions,
         results: &Results,
-        mut memory: Grant,
+        mut memory: Option<Grant>,
         started: common::env::Instant,
     ) {
         let ranges = self.reads.iter().map(|read| {
@@ -103,7 +109,9 @@ impl Batch {
                 results.add(id, result, kept);
             };
             self.kind.stalls.watch_each(ended.drain(..), copy).await;
-            memory.give_back(bytes);
+            if let Some(memory) = &mut memory {
+                memory.give_back(bytes);
+            }
             drop(self.share.as_mut().map(|share| share.split(count as u64)));
             metrics::copied(Copied::Small, copied);
             metrics::ios(
