@@ -352,6 +352,23 @@ async fn a_cache_shrinks_while_a_disk_of_its_table_is_nearly_full() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_owner_neither_changes_nor_ends_a_cache_that_root_has_made() {
+    let (world, owner) = (World::new().await, user(5));
+    let home = world.mkdir_as(&Identity::root(), ROOT, "home", 0o777).await;
+    let top = world.mkdir_as(&owner, home, "c", 0o755).await;
+    world
+        .run::<SetCache>(request(top, bytes(MIB)))
+        .await
+        .unwrap();
+    for limits in [bytes(2 * MIB), None] {
+        assert_eq!(
+            world.run_as::<SetCache>(&owner, request(top, limits)).await,
+            Err(StatusCode::NotPermitted)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_user_cannot_make_a_cache_of_the_files_of_others() {
     let world = World::new().await;
     let (owner, other) = (user(5), user(6));

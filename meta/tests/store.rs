@@ -45,8 +45,17 @@ fn all_other_tests_pass_on_foundationdb() {
 
 #[test]
 fn all_other_tests_pass_on_a_store_that_counts_round_trips() {
-    // Each directory of a path needs a round trip, and this test has a deep one.
-    run_all_other_tests("counting", &["--skip", "from_the_inside_out"]);
+    // Each directory of a path needs round trips, and so does each one that a cache evicts as a
+    // part of another one (ADR 0082).
+    run_all_other_tests(
+        "counting",
+        &[
+            "--skip",
+            "from_the_inside_out",
+            "--skip",
+            "a_renamed_directory_that_needs_many",
+        ],
+    );
 }
 
 fn run_all_other_tests(store: &str, options: &[&str]) {

@@ -266,7 +266,9 @@ pub(super) async fn lookup(
 /// The components of an absolute path.
 pub(super) fn names(path: &str) -> anyhow::Result<Vec<&str>> {
     let Some(inside) = path.strip_prefix('/') else {
-        bail!("`{path}` does not start with /, the root of the file system");
+        bail!(
+            "`{path}` does not start with /, the root of the file system, and lies in no mount of it"
+        );
     };
     let names: Vec<&str> = inside.split('/').filter(|name| !name.is_empty()).collect();
     if names.iter().any(|name| [".", ".."].contains(name)) {
@@ -292,7 +294,9 @@ async fn remove_tree(client: &Client, path: &str, json: bool) -> anyhow::Result<
             "the root of the file system cannot be removed, and neither can the working directory"
         );
     };
-    let parent = find(client, &format!("{start}{}", above.join("/"))).await?;
+    let parent = find(client, &format!("{start}{}", above.join("/")))
+        .await
+        .with_context(|| format!("remove {path}"))?;
     let found = lookup(client, parent.id, name, path).await?;
     if found.kind() != FileKind::Directory {
         bail!(

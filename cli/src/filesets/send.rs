@@ -100,11 +100,16 @@ async fn copy(
         "listing what has changed".to_owned()
     })
     .await;
-    if lists.is_err() && !sending.is_repeated {
-        // If this fails too, the next run repeats the snapshot.
-        filesets.cancel_send(top, sending).await.ok();
-    }
-    let lists = lists.map_err(failed("compare", top))?;
+    let advice = format!(
+        "run this command again. If the cause is a file in the snapshot {}, mend the file and remove that snapshot first",
+        super::shown(&sending.snapshot.name)
+    );
+    let lists = match lists.map_err(failed("compare", top)) {
+        Err(error) if sending.is_repeated || filesets.cancel_send(top, sending).await.is_err() => {
+            anyhow::bail!("{error:#}; {advice}")
+        }
+        lists => lists?,
+    };
     let counts = (lists.removed.len(), lists.changed.len());
     let mut command = Command::new(&args.command[0]);
     command
@@ -144,8 +149,7 @@ async fn copy(
     let status = ended.with_context(|| format!("cannot run {program}"))?;
     anyhow::ensure!(
         status.success(),
-        "{program} has failed with {status}; run this command again. If the cause is a file in the snapshot {}, mend the file and remove that snapshot first",
-        super::shown(&sending.snapshot.name)
+        "{program} has failed with {status}; {advice}"
     );
     Ok(counts)
 }

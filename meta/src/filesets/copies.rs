@@ -83,7 +83,10 @@ pub(crate) fn make(
         *parent = directory.id;
         copy.rare.edit().origin = origin.cloned().map(Box::new);
     }
-    if !stack.frozen.is_empty() {
+    // Also a file that is one hole has no top, so that a restore sees it as equal to its source.
+    if !stack.frozen.is_empty()
+        || copy.kind() == FileKind::File && stack.top.is_none() && copy.length() > 0
+    {
         copy.rare.edit().layers = Some(stack);
     }
     work::note_unfilled(txn, copy);

@@ -29,6 +29,9 @@ const REPLY_BYTES: usize = 14 << 10;
 /// What a page or an entry needs in a reply besides its name.
 const ENTRY_BYTES: usize = 24;
 
+/// The path above the last page, and what it leads to. Most pages share it with the next one.
+struct Parent(Vec<Vec<u8>>, [Location; 2]);
+
 /// A page before its files are compared.
 struct Listed {
     page: DiffPage,
@@ -57,12 +60,12 @@ impl Operation for DiffSnapshots {
         // A remote store reads all pages at once, also those for which the reply has no space.
         let limit = most.div_ceil(pages.len().clamp(1, 4));
         kv::rehearse(txn, pages, |txn, at| {
-            Box::pin(list(txn, ctx, tops, at, limit))
+            Box::pin(async move { list(txn, ctx, tops, &mut None, at, limit).await })
         })
         .await;
-        let (mut listed, mut count) = (Vec::new(), 0);
+        let (mut listed, mut count, mut parent) = (Vec::new(), 0, None);
         while let Some(at) = pages.get(listed.len()).filter(|_| count < most) {
-            let page = list(txn, ctx, tops, at, limit).await?;
+            let page = list(txn, ctx, tops, &mut parent, at, limit).await?;
             count += page.names.len();
             listed.push(page);
         }
@@ -83,6 +86,7 @@ async fn list(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     tops: &[Location; 2],
+    parent: &mut Option<Parent>,
     at: &PageAt,
     limit: usize,
 ) -> Result<Listed, MetaError> {
@@ -90,8 +94,22 @@ async fn list(
     let (mut page, mut names) = (DiffPage::default(), BTreeMap::<_, [_; 2]>::new());
     let entered = async {
         let who = ctx.identity();
-        let old = tops[0].below(txn, who, &at.path).await?;
-        let new = tops[1].below(txn, who, &at.path).await?;
+        let (above, last) = at.path.split_at(at.path.len().saturating_sub(1));
+        let found = match parent.take().filter(|it| it.0 == above) {
+            Some(known) => known,
+            None => Parent(
+                above.to_vec(),
+                [
+                    tops[0].below(txn, who, above).await?,
+                    tops[1].below(txn, who, above).await?,
+                ],
+            ),
+        };
+        let [old, new] = &parent.insert(found).1;
+        let (old, new) = (
+            old.below(txn, who, last).await?,
+            new.below(txn, who, last).await?,
+        );
         let sides = [old.enter(who)?, new.enter(who)?];
         if at.after.is_empty() {
             page.entries.extend(compare(txn, b"", old, new).await?);

@@ -174,6 +174,9 @@ async fn forget_history(
         // Without a reference, its chunks would count as orphans.
         references::restack(txn, &mut saved.inode, inode.stack(), ctx.now_ns).await?;
     }
+    if inode.stack().may_hide() {
+        references::queue_merge(txn, inode.id, ctx.now_ns);
+    }
     trash::store_inode(txn, &saved);
     Ok(())
 }

@@ -111,9 +111,19 @@ pub(crate) async fn admit_snapshot(
             }
         }
     }
-    let most = limit::used(txn, LimitId::quota(innermost))
+    let mut most = limit::used(txn, LimitId::quota(innermost))
         .await?
         .plus(Amount { bytes: 0, files: 1 });
+    // The usage lacks what a truncate has just hidden, so at least every fifth one is measured.
+    let mut lowest = None;
+    for &quota in &quotas {
+        let limits = limit::load(txn, LimitId::quota(quota)).await?;
+        lowest = lowest
+            .into_iter()
+            .chain(limits.and_then(|it| it.bytes))
+            .min();
+    }
+    most.bytes = most.bytes.max(lowest.unwrap_or(0) / 4);
     estimate(txn, id, Some(quotas), most).await
 }
 

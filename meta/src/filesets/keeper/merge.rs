@@ -10,7 +10,7 @@ use std::{
 };
 
 use common::env::{Instant, Mistake};
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use kv::{Kv as _, ReadMode, Transaction};
 use types::{
     chunk::ChunkId,
@@ -75,38 +75,41 @@ pub(super) struct Plan {
 impl Keeper {
     pub(super) async fn merge(&self, id: InodeId) -> Again {
         let namespace = &*self.namespace;
-        let Some(file) = namespace.freezer.load(&[id], None).await?.pop() else {
+        let Some((file, is_trashed)) = self.present_or_trashed(id).await? else {
             return Ok(None);
         };
         let (mut stack, Some(layout)) = (file.stack(), file.layout()) else {
             return Ok(None);
         };
-        let is_urgent = stack.frozen.len() > LAYERS_WANTED;
+        let (is_urgent, mut due_ns) = (stack.frozen.len() > LAYERS_WANTED && !is_trashed, None);
         if !is_urgent {
             if !self.may_free_space(&stack).await? {
                 return Ok(None);
             }
-            if let Some(due_ns) = self.until_unchanged(&file).await? {
-                return Ok(Some(due_ns));
+            due_ns = self.until_unchanged(&file).await?;
+            // No quota counts what a truncate has cut off, so that does not wait.
+            if due_ns.is_some()
+                && !stack
+                    .frozen
+                    .iter()
+                    .any(|it| it.is_cut && !it.layout.is_coded())
+            {
+                return Ok(due_ns);
             }
-            // As if the top were frozen, to find out whether that is worth it.
-            stack.freeze(layout, file.length());
+            if due_ns.is_none() && !is_trashed {
+                // As if the top were frozen, to find out whether that is worth it.
+                stack.freeze(layout, file.length());
+            } else if stack.lacks_seal {
+                stack.frozen.remove(0);
+            }
         }
         let mut layers = self.measure_layers(&stack.frozen).await?;
-        let coded = if is_urgent {
+        let coded = if is_urgent || is_trashed || due_ns.is_some() {
             None
         } else {
             self.plan_recoding(&file, &layers).await?
         };
-        let mut waiting = Vec::new();
-        for it in layers
-            .iter_mut()
-            .filter(|it| it.is_shared && it.layer.is_cut)
-        {
-            let files = self.wasteful_holders(it).await?;
-            it.is_shared = files.is_empty();
-            waiting.extend(files.into_iter().find(|it| *it != id));
-        }
+        let waiting = self.unshare(id, &mut layers).await?;
         let (most, percent) = (
             if is_urgent { LAYERS_WANTED } else { usize::MAX },
             self.percent_of(layout),
@@ -124,7 +127,7 @@ impl Keeper {
         let done = match coded.or_else(merged) {
             Some(plan) if is_urgent => self.rewrite(&file, &layers, plan).await,
             Some(plan) => self.rewrite_if_it_fits(&file, &layers, plan).await,
-            None => return Ok(None),
+            None => return Ok(due_ns),
         };
         match done {
             Err(error) if !is_urgent && error.code() == StatusCode::NoSpace => {
@@ -142,6 +145,33 @@ impl Keeper {
             .await
     }
 
+    /// A file, and whether it is in the trash, where it cannot be frozen.
+    async fn present_or_trashed(&self, id: InodeId) -> Result<Option<(Inode, bool)>, MetaError> {
+        if let Some(file) = self.namespace.freezer.load(&[id], None).await?.pop() {
+            return Ok(Some((file, false)));
+        }
+        let saved = trash::load_inode(&mut *self.namespace.kv.begin(), id).await?;
+        Ok(saved.map(|it| (it.inode, true)))
+    }
+
+    /// Lets the layers that are mostly waste count as not shared. Returns the files to merge next.
+    async fn unshare(
+        &self,
+        id: InodeId,
+        layers: &mut [Measured],
+    ) -> Result<Vec<InodeId>, MetaError> {
+        let mut waiting = Vec::new();
+        for it in layers
+            .iter_mut()
+            .filter(|it| it.is_shared && it.layer.is_cut)
+        {
+            let files = self.wasteful_holders(it).await?;
+            it.is_shared = files.is_empty();
+            waiting.extend(files.into_iter().find(|it| *it != id));
+        }
+        Ok(waiting)
+    }
+
     /// The files that share a layer, if a copy for each takes less than half of its space
     /// (protocol HI9).
     async fn wasteful_holders(&self, shared: &Measured) -> Result<Vec<InodeId>, MetaError> {
@@ -149,7 +179,8 @@ impl Keeper {
         else {
             return Ok(Vec::new());
         };
-        let files = self.namespace.freezer.load(&ids, None).await?;
+        let found = try_join_all(ids.iter().map(|it| self.present_or_trashed(*it))).await?;
+        let files = Vec::from_iter(found.into_iter().flatten().map(|(file, _)| file));
         let layers = files
             .iter()
             .flat_map(|it| it.stack().frozen)
@@ -206,7 +237,7 @@ impl Keeper {
             }
             *running += bytes;
         }
-        let only_freezes = needs_freeze(file, run, &plan);
+        let only_freezes = needs_freeze(file, run);
         let done = self.rewrite(file, layers, plan).await;
         let (running, ended) = &mut *self.written.lock();
         *running -= bytes;
@@ -224,7 +255,7 @@ impl Keeper {
     ) -> Result<(), MetaError> {
         let (namespace, id) = (&*self.namespace, file.id);
         let (run, window) = (&layers[plan.range.clone()], self.timing.backup_window);
-        if needs_freeze(file, run, &plan) {
+        if needs_freeze(file, run) {
             let author = Author::new(ClientId(0), self.deadline());
             return namespace.freezer.freeze(&[id], Some(author)).await;
         }
@@ -406,9 +437,9 @@ impl Keeper {
     }
 }
 
-fn needs_freeze(file: &Inode, run: &[Measured], plan: &Plan) -> bool {
-    let now = file.stack();
-    now.top == Some(run[0].layer.id) || now.lacks_seal && plan.range.start == 0
+fn needs_freeze(file: &Inode, run: &[Measured]) -> bool {
+    let (now, first) = (file.stack(), Some(run[0].layer.id));
+    now.top == first || now.lacks_seal && now.frozen.first().map(|it| it.id) == first
 }
 
 /// The files that have a layer, unless they are too many, or a snapshot or a backup needs it.

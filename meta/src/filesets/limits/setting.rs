@@ -20,6 +20,7 @@ use crate::{
     rules::permission,
     store::{
         self,
+        filesets::{tasks::Task, trash},
         limit::{self, AT_ONCE_NS, COUNTS, Counter},
     },
 };
@@ -100,30 +101,10 @@ pub(crate) async fn set(
         };
     };
     check(kind, &top, wanted)?;
-    if let Some(
-        before @ Limits {
-            is_complete,
-            is_set_by_root,
-            ..
-        },
-    ) = before
-    {
-        let limits = Limits {
-            is_complete,
-            is_set_by_root,
-            ..wanted.clone()
-        };
-        // All users of a cache may state its limits when they start.
-        if limits != before {
-            permission::check_owner(ctx.identity(), &top)?;
-            if is_set_by_root && !ctx.identity().is_root() {
-                return Err(MetaError::NotPermitted {
-                    reason: "root has set these limits, so only root can change them",
-                });
-            }
-            limit::store(txn, id, Some(&limits));
-        }
-        return Ok(is_complete);
+    if let Some(before) = before {
+        return change(txn, ctx, id, &top, &before, wanted)
+            .await
+            .map(|()| before.is_complete);
     }
     permission::check_owner(ctx.identity(), &top)?;
     policies::begin(txn, ctx, &mut top, kind.into()).await?;
@@ -151,6 +132,37 @@ pub(crate) async fn set(
     );
     counting::save(txn, &mut top, &old, &new).await?;
     Ok(is_complete)
+}
+
+async fn change(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: LimitId,
+    top: &Inode,
+    before: &Limits,
+    wanted: &Limits,
+) -> Result<(), MetaError> {
+    let limits = Limits {
+        is_complete: before.is_complete,
+        is_set_by_root: before.is_set_by_root,
+        ..wanted.clone()
+    };
+    // All users of a cache may state its limits when they start.
+    if limits == *before {
+        return Ok(());
+    }
+    permission::check_owner(ctx.identity(), top)?;
+    if before.is_set_by_root && !ctx.identity().is_root() {
+        return Err(MetaError::NotPermitted {
+            reason: "root has set these limits, so only root can change them",
+        });
+    }
+    limit::store(txn, id, Some(&limits));
+    let kept = trash::amount(txn, trash::Account::Quota(id.top)).await?;
+    if limits.free(kept).is_none() {
+        ctx.add_task(txn, Task::TrimTrash(id.top));
+    }
+    Ok(())
 }
 
 /// Removes limits. An outer cache gets the content of an inner one, if `includes_content` allows

@@ -10,3 +10,6 @@ mkdir c; chown 1000 c; penstock fileset set c --max-files 20; penstock fileset s
 as 1000 'for n in $(seq 100); do touch c/$n; rm c/$n; done'
 within 30 '[ $(penstock trash list c | wc -l) -le 22 ]' || wrong "the trash exceeds the quota"
 penstock trash restore c/100
+penstock fileset set c --max-files 5; within 30 '[ $(penstock trash list c | wc -l) -le 7 ]'
+mkdir $'\xff'
+fails_with UTF-8 penstock fileset set $'\xff' --max-files 5

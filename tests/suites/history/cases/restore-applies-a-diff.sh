@@ -43,3 +43,7 @@ touch private/file
 fails_with 'private was not restored' as 1000 'penstock snapshot restore . good'
 [ -e private/file ] && [ ! -e try ] || wrong "$(ls)"
 penstock admin check
+
+# A file without any layer keeps its hard links too (seed 7 of the driver).
+echo data >hole; ln hole link; penstock snapshot create . data; : >hole; truncate -s 1M hole
+penstock snapshot create . hole; rm hole link; penstock snapshot restore . hole; [ hole -ef link ]

@@ -17,8 +17,11 @@ rm -r lab/d; ln lab/elsewhere/f lab/d; send; same lab "$T/far/copy"
 rm -r "$T"/far/copy/*; send; same lab "$T/far/copy"
 # A path that no program can copy stops only the runs that see it.
 (cd lab; for _ in {1..20}; do mkdir "$(printf %0250d 0)"; cd -P 0*; done); fails_with "4096 bytes" send; rm -r lab/0*; send
-mkdir -p "$T/disk/lost+found" other; touch other/a; penstock snapshot send other far -- penstock-rsync "$T/disk"; ls "$T"/disk/{a,lost+found}
-echo >>"$T/disk/.penstock-copy"; fails_with "damaged mark" penstock snapshot send other far -- penstock-rsync "$T/disk"
+other() { penstock snapshot send other far -- penstock-rsync "$T/disk" "$@"; }
+mkdir -p "$T/disk/lost+found/12" other/x/y/z; touch other/x/{g,y/z/f}; fails_with "not empty" other; rmdir "$T/disk/lost+found/12"; other
+rm -r "$T/disk/x"; echo 1 >other/x/y/z/f; other; same other "$T/disk"
+touch other/x/y/z/secret; other --exclude=y; [ ! -e "$T/disk/x/y/z/secret" ]
+echo >>"$T/disk/.penstock-copy"; fails_with "damaged mark" other
 # Neither another source nor an older copy passes for the right one.
 mkdir empty; fails_with "not the last copy" penstock snapshot send empty far -- penstock-rsync "$T/far/copy"
 cp -a "$T/far/copy" "$T/older"; send; fails_with "not the last copy" penstock snapshot send lab far -- penstock-rsync "$T/older"
