@@ -20,7 +20,7 @@ rm -r "$T"/far/copy/*; send; same lab "$T/far/copy"
 other() { penstock snapshot send other far -- penstock-rsync "$T/disk" "$@"; }
 mkdir -p "$T/disk/lost+found/12" other/x/y/z; touch other/x/{g,y/z/f}; fails_with "not empty" other; rmdir "$T/disk/lost+found/12"; other
 rm -r "$T/disk/x"; echo 1 >other/x/y/z/f; other; same other "$T/disk"
-touch other/x/y/z/secret; other --exclude=y; [ ! -e "$T/disk/x/y/z/secret" ]
+for option in --exclude=y -m -n -zq; do fails_with "are allowed" other $option; done; other -z -v --bwlimit=9m; same other "$T/disk"
 echo >>"$T/disk/.penstock-copy"; fails_with "damaged mark" other
 # Neither another source nor an older copy passes for the right one.
 mkdir empty; fails_with "not the last copy" penstock snapshot send empty far -- penstock-rsync "$T/far/copy"
