@@ -34,6 +34,16 @@ impl Key for u64 {
     }
 }
 
+impl Key for u128 {
+    fn write(self, bytes: &mut Vec<u8>) {
+        bytes.extend(self.to_be_bytes());
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        Some(Self::from_be_bytes(bytes.split_off(..16)?.try_into().ok()?))
+    }
+}
+
 /// As in `inode_key`.
 impl Key for InodeId {
     fn write(self, bytes: &mut Vec<u8>) {
@@ -137,9 +147,7 @@ impl<K: Key, V: Versioned> Table<K, V> {
         key: K,
         mode: ReadMode,
     ) -> Result<Option<V>, MetaError> {
-        let key = self.key(key);
-        let value = txn.get(&key, mode).await?;
-        value.map(|value| decode(&key, &value)).transpose()
+        load(txn, &self.key(key), mode).await
     }
 
     /// Writes a record.
@@ -208,4 +216,14 @@ pub(super) async fn first(
         items.extend(page.items);
     }
     Ok(items)
+}
+
+/// Reads a record of any kind.
+pub(super) async fn load<V: Versioned>(
+    txn: &mut dyn Transaction,
+    key: &[u8],
+    mode: ReadMode,
+) -> Result<Option<V>, MetaError> {
+    let value = txn.get(key, mode).await?;
+    value.map(|value| decode(key, &value)).transpose()
 }

@@ -173,7 +173,7 @@ impl Keeper {
     }
 
     /// The files that share a layer, if a copy for each takes less than half of its space
-    /// (protocol HI9).
+    /// (protocol RW2).
     async fn wasteful_holders(&self, shared: &Measured) -> Result<Vec<InodeId>, MetaError> {
         let Some(ids) = present_holders(&mut *self.namespace.kv.begin(), shared.layer.id).await?
         else {

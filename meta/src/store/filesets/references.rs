@@ -20,14 +20,14 @@ use types::{
 };
 
 use super::{
-    keys::{self, after, key_of, range_of, split},
+    keys::{after, key_of, range_of, split},
     tasks::{self, Task},
 };
 use crate::{
     error::MetaError,
     store::{
         garbage::{self, Entry, Garbage},
-        table::{Table, first},
+        table::{self, Table, first},
     },
 };
 
@@ -151,7 +151,12 @@ pub async fn release(
             };
             garbage::store_removed(txn, entry, layout);
         }
-        [ReferenceHolder { inode, copy: 0 }] => queue_merge(txn, inode, now_ns),
+        // Several files may also show only a small part of it (protocol RW2).
+        [ReferenceHolder { inode, copy: 0 }]
+        | [
+            ReferenceHolder { inode, copy: 0 },
+            ReferenceHolder { copy: 0, .. },
+        ] => queue_merge(txn, inode, now_ns),
         _ => {}
     }
     Ok(())
@@ -250,7 +255,7 @@ pub async fn merging(
     file: InodeId,
     layer: InodeId,
 ) -> Result<Option<Merging>, MetaError> {
-    keys::load(
+    table::load(
         txn,
         &ReferenceHolder::merge(file).key(LAYERS, layer.0),
         ReadMode::Serializable,
