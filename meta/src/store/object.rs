@@ -9,7 +9,7 @@ use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
 use types::{codec, data_set::ObjectFile, id::InodeId};
 
 use super::{bad_key, decode, inode_key, server::counters::number, split_inode_key};
-use crate::error::MetaError;
+use crate::{error::MetaError, store::table};
 
 pub(crate) const PREFIX: [u8; 4] = *b"DOBJ";
 pub(crate) const DIRECTORY: [u8; 4] = *b"DDIR";
@@ -37,8 +37,7 @@ pub async fn load(
     object: &str,
 ) -> Result<Option<ObjectFile>, MetaError> {
     let key = keyed(PREFIX, set, object);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    table::load(txn, &key, ReadMode::Serializable).await
 }
 
 /// Writes the file of an object.

@@ -12,7 +12,7 @@ use types::{
 };
 
 use super::{decode, inode_key};
-use crate::error::MetaError;
+use crate::{error::MetaError, store::table};
 
 pub(crate) const PREFIX: [u8; 4] = *b"INOS";
 
@@ -38,8 +38,7 @@ pub async fn load(
     session: SessionId,
 ) -> Result<Option<FileSession>, MetaError> {
     let key = key(inode, session);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    table::load(txn, &key, ReadMode::Serializable).await
 }
 
 /// Writes a session.

@@ -14,7 +14,7 @@ use super::{
     split_inode_key,
     table::Table,
 };
-use crate::error::MetaError;
+use crate::{error::MetaError, store::table};
 
 pub(crate) const PREFIX: [u8; 4] = *b"UPLD";
 const UPLOADS: Table<InodeId, Upload> = Table::new(PREFIX);
@@ -62,8 +62,7 @@ pub async fn load_file(
     key: &str,
 ) -> Result<Option<UploadedFile>, MetaError> {
     let key = keyed(FILE, directory, key);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    table::load(txn, &key, ReadMode::Serializable).await
 }
 
 /// Forgets what was uploaded for a file.

@@ -1,12 +1,9 @@
 //! What the files of this module have in common.
 
-use kv::{KeyRange, ReadMode, Transaction, key::successor};
-use types::{codec::Versioned, dentry::Name};
+use kv::{KeyRange, key::successor};
+use types::dentry::Name;
 
-use crate::{
-    error::MetaError,
-    store::{bad_key, decode},
-};
+use crate::{error::MetaError, store::bad_key};
 
 /// A prefix and numbers.
 pub(super) fn key_of(prefix: [u8; 4], numbers: &[u64]) -> Vec<u8> {
@@ -54,13 +51,4 @@ pub(super) fn name_in(bytes: &[u8]) -> Result<&[u8], MetaError> {
 pub(super) fn after(mut range: KeyRange, bytes: &[u8]) -> KeyRange {
     range.begin = successor(bytes);
     range
-}
-
-pub(super) async fn load<T: Versioned>(
-    txn: &mut dyn Transaction,
-    bytes: &[u8],
-    mode: ReadMode,
-) -> Result<Option<T>, MetaError> {
-    let value = txn.get(bytes, mode).await?;
-    value.map(|value| decode(bytes, &value)).transpose()
 }

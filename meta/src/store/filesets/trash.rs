@@ -23,7 +23,11 @@ use super::{
 };
 use crate::{
     error::MetaError,
-    store::{decode, lacking, server::counters, table::first},
+    store::{
+        decode, lacking,
+        server::counters,
+        table::{self, first},
+    },
 };
 
 pub(in crate::store) const NAMES: [u8; 4] = *b"TRSH";
@@ -198,7 +202,7 @@ pub async fn oldest(
     txn.prefetch(keys.clone().into()).await?;
     let mut found = Vec::new();
     for key in keys {
-        found.extend(keys::load::<TrashEntry>(txn, &key, ReadMode::Snapshot).await?);
+        found.extend(table::load::<TrashEntry>(txn, &key, ReadMode::Snapshot).await?);
     }
     Ok(found)
 }
@@ -214,7 +218,7 @@ pub async fn of_removal(
         &Account::Fileset(fileset).key(BY_TIME, &[removed_ns, inode.0, true.into()]),
     );
     match first(txn, range, 1, ReadMode::Snapshot).await?.first() {
-        Some((key, _)) => keys::load(txn, split::<6>(key)?.1, ReadMode::Serializable).await,
+        Some((key, _)) => table::load(txn, split::<6>(key)?.1, ReadMode::Serializable).await,
         None => Ok(None),
     }
 }
@@ -268,7 +272,7 @@ pub async fn load_inode(
     txn: &mut dyn Transaction,
     inode: InodeId,
 ) -> Result<Option<Saved>, MetaError> {
-    keys::load(txn, &key_of(INODES, &[inode.0]), ReadMode::Serializable).await
+    table::load(txn, &key_of(INODES, &[inode.0]), ReadMode::Serializable).await
 }
 
 /// Writes such an inode.

@@ -1,19 +1,20 @@
 //! `LEAS` + client (big-endian) -> `Home`: a client that may have leases. **Its write leases end
 //! only with this record** (protocol MS9).
 
-use kv::{KeyRange, ReadMode, Transaction};
+use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
-    codec::{self, Versioned},
+    codec::Versioned,
     id::{ClientId, ProcessId},
 };
 
 use crate::{
     error::MetaError,
-    store::{bad_key, decode},
+    store::table::{self, Table},
 };
 
 pub(crate) const PREFIX: [u8; 4] = *b"LEAS";
+const TABLE: Table<u128, Home> = Table::new(PREFIX);
 
 /// Where a client has its term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,24 +32,11 @@ impl Versioned for Home {
     const VERSION: u16 = 1;
 }
 
-fn key(client: ClientId) -> [u8; 20] {
-    let mut key = [0; 20];
-    key[..4].copy_from_slice(&PREFIX);
-    key[4..].copy_from_slice(&client.0.to_be_bytes());
-    key
-}
-
-fn client(key: &[u8]) -> Result<ClientId, MetaError> {
-    let id = key.strip_prefix(&PREFIX).and_then(|id| id.try_into().ok());
-    let id = id.ok_or_else(|| bad_key(key))?;
-    Ok(ClientId(u128::from_be_bytes(id)))
-}
-
 /// Writes or removes the record of a client.
 pub fn store(txn: &mut dyn Transaction, client: ClientId, home: Option<&Home>) {
     match home {
-        Some(home) => txn.set(&key(client), &codec::encode(home)),
-        None => txn.clear(&key(client)),
+        Some(home) => TABLE.store(txn, client.0, home),
+        None => TABLE.clear(txn, client.0),
     }
 }
 
@@ -58,25 +46,23 @@ pub async fn load(
     clients: &[ClientId],
     mode: ReadMode,
 ) -> Result<Vec<Option<Home>>, MetaError> {
-    let keys: Vec<Vec<u8>> = clients.iter().map(|client| key(*client).to_vec()).collect();
+    let keys: Vec<Vec<u8>> = clients.iter().map(|client| TABLE.key(client.0)).collect();
     if txn.is_remote() {
         txn.prefetch(keys.clone().into()).await?;
     }
     let mut homes = Vec::with_capacity(keys.len());
     for key in keys {
-        let value = txn.get(&key, mode).await?;
-        homes.push(value.map(|value| decode(&key, &value)).transpose()?);
+        homes.push(table::load(txn, &key, mode).await?);
     }
     Ok(homes)
 }
 
 /// The clients that may have leases.
 pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<(ClientId, Home)>, MetaError> {
-    let items = kv::read_all(txn, KeyRange::prefix(&PREFIX), ReadMode::Snapshot).await?;
-    items
-        .iter()
-        .map(|(key, value)| Ok((client(key)?, decode(key, value)?)))
-        .collect()
+    let all = TABLE
+        .all(txn, TABLE.after(None), ReadMode::Snapshot)
+        .await?;
+    Ok(all.into_iter().map(|(id, it)| (ClientId(id), it)).collect())
 }
 
 #[cfg(test)]
@@ -93,7 +79,7 @@ mod tests {
             moves: 300,
             has_ended: true,
         };
-        assert_eq!(codec::encode(&home), b"\x01\0\x05\xac\x02\x01");
+        assert_eq!(types::codec::encode(&home), b"\x01\0\x05\xac\x02\x01");
         let mut txn = kv.begin();
         store(&mut *txn, one, Some(&home));
         store(&mut *txn, other, Some(&home));

@@ -1,19 +1,17 @@
 //! `PROC` + process (big-endian) -> `Process`: a metadata server that may have granted leases, on a
 //! store that several of them share (protocol MS7 and MS8).
 
-use kv::{KeyRange, ReadMode, Transaction};
+use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
-    codec::{self, Versioned},
+    codec::Versioned,
     id::{NodeId, ProcessId},
 };
 
-use crate::{
-    error::MetaError,
-    store::{bad_key, decode},
-};
+use crate::{error::MetaError, store::table::Table};
 
 pub(crate) const PREFIX: [u8; 4] = *b"PROC";
+const TABLE: Table<u128, Process> = Table::new(PREFIX);
 
 /// The record of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,37 +42,31 @@ impl Versioned for Process {
     const VERSION: u16 = 1;
 }
 
-fn key(process: ProcessId) -> Vec<u8> {
-    [&PREFIX[..], &process.0.to_be_bytes()].concat()
-}
-
 /// The record of a server. Conflicts when it changes.
 pub async fn load(
     txn: &mut dyn Transaction,
     process: ProcessId,
 ) -> Result<Option<Process>, MetaError> {
-    let key = key(process);
-    let value = txn.get(&key, ReadMode::Serializable).await?;
-    value.map(|value| decode(&key, &value)).transpose()
+    TABLE.load(txn, process.0, ReadMode::Serializable).await
 }
 
 /// Writes or removes it.
 pub fn store(txn: &mut dyn Transaction, process: ProcessId, record: Option<&Process>) {
     match record {
-        Some(record) => txn.set(&key(process), &codec::encode(record)),
-        None => txn.clear(&key(process)),
+        Some(record) => TABLE.store(txn, process.0, record),
+        None => TABLE.clear(txn, process.0),
     }
 }
 
 /// All records. Conflicts with nothing.
 pub async fn all(txn: &mut dyn Transaction) -> Result<Vec<(ProcessId, Process)>, MetaError> {
-    let items = kv::read_all(txn, KeyRange::prefix(&PREFIX), ReadMode::Snapshot).await?;
-    let records = items.iter().map(|(key, value)| {
-        let id = key.strip_prefix(&PREFIX).and_then(|id| id.try_into().ok());
-        let id = u128::from_be_bytes(id.ok_or_else(|| bad_key(key))?);
-        Ok((ProcessId(id), decode(key, value)?))
-    });
-    records.collect()
+    let all = TABLE
+        .all(txn, TABLE.after(None), ReadMode::Snapshot)
+        .await?;
+    Ok(all
+        .into_iter()
+        .map(|(id, it)| (ProcessId(id), it))
+        .collect())
 }
 
 #[cfg(test)]
@@ -84,7 +76,7 @@ mod tests {
     #[test]
     fn the_bytes_are_those_of_the_format() {
         assert_eq!(
-            key(ProcessId(0x0102)),
+            TABLE.key(0x0102),
             b"PROC\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\x02"
         );
         let record = Process {
@@ -93,6 +85,9 @@ mod tests {
             renewals: 300,
             state: State::Retired,
         };
-        assert_eq!(codec::encode(&record), b"\x01\0\x03\x03a:1\xac\x02\x01");
+        assert_eq!(
+            types::codec::encode(&record),
+            b"\x01\0\x03\x03a:1\xac\x02\x01"
+        );
     }
 }
