@@ -257,7 +257,11 @@ def main():
     weights |= {User.change_policy: 1, User.send: 0.5, User.restore_beside_a_writer: 0.1}
     for step in range(1, STEPS + 1):
         print(f"seed {SEED}, step {step}:", end=" ", flush=True)
-        random.choices(list(weights), weights.values())[0](random.choice(users))
+        try:
+            random.choices(list(weights), weights.values())[0](random.choice(users))
+        except Exception as error:
+            error.add_note(f"in step {step} of seed {SEED}")
+            raise
         if random.random() < 0.003:
             kill(mounts)
         if step % 500 == 250 and os.environ["STORE"] == "chains":

@@ -15,6 +15,11 @@ rm lab/d/e/large lab/link; penstock snapshot remove lab "$(ls lab/.snapshots | t
 PENSTOCK_OVERWRITE=1 send 2>"$T/said"; grep "all files are compared" "$T/said"; same lab "$T/far/copy"; [ "$(ls "$T/etc/e")" = passwd ]
 rm -r lab/d; ln lab/elsewhere/f lab/d; send; same lab "$T/far/copy"
 rm -r "$T"/far/copy/*; send; same lab "$T/far/copy"
+# Names that become files of their own, but stay equal, are separated in the copy too (seed 7 of the driver).
+mkdir -p lab/s/e; ln -s x lab/s/e/passwd; mkfifo lab/s/pipe; ln lab/s/{e/passwd,pipe} lab; send; [ "$T/far/copy/pipe" -ef "$T/far/copy/s/pipe" ]
+rm lab/{passwd,pipe}; ln -s x lab/passwd; mkfifo -m 600 lab/pipe; send
+[ "$(stat -c %h "$T"/far/copy/{passwd,pipe} | xargs)" = "1 1" ]; same lab "$T/far/copy"
+ln -s "$T/etc" lab/t; send; rm lab/t; mv lab/{s,t}; send; same lab "$T/far/copy"; [ "$(cat "$T/etc/e/passwd")" = 1 ]
 # A path that no program can copy stops only the runs that see it.
 (cd lab; for _ in {1..20}; do mkdir "$(printf %0250d 0)"; cd -P 0*; done); fails_with "4096 bytes" send; rm -r lab/0*; send
 other() { penstock snapshot send other far -- penstock-rsync "$T/disk" "$@"; }
