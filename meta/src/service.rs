@@ -39,6 +39,7 @@ use types::{
         Caller,
         meta::{SetAttr, SetAttrRequest, StatFs, StatFsReply, Sync, SyncRequest},
     },
+    timeouts::META_ATTEMPT_LIMIT,
     user::Identity,
 };
 
@@ -347,6 +348,11 @@ impl Namespace {
     /// sessions (protocol DU9). To be called after each transaction that may remove files.
     pub(crate) async fn end_closed(&self, open: &OpenElsewhere, deadline: Instant) {
         let mut ended = open.ended();
+        if ended.is_empty() {
+            return;
+        }
+        // The operation may have used up its time, and no client asks for this again.
+        let deadline = deadline.max(self.env.now() + META_ATTEMPT_LIMIT);
         // The end of the last session asks the clients again, so the same can happen to their new
         // sessions.
         for _ in 0..LATE_ROUNDS_MAX {

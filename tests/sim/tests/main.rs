@@ -138,6 +138,12 @@ fn seeds_73_and_728_refuse_no_create_that_has_succeeded() {
     }
 }
 
+/// An operation had no time left to end the session of a removed file, which stayed in its quota.
+#[test]
+fn seed_19973_frees_a_file_that_was_closed_during_a_slow_removal() {
+    assert_eq!(sim::run(19_973, Load::Quotas).violations, [""; 0]);
+}
+
 /// That load ignores errors, so it would also pass if all its steps failed.
 #[test]
 fn the_load_with_quotas_restores_snapshots_and_reaches_the_limits() {
