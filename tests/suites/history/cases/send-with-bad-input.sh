@@ -20,6 +20,11 @@ mkdir -p lab/s/e; ln -s x lab/s/e/passwd; mkfifo lab/s/pipe; ln lab/s/{e/passwd,
 rm lab/{passwd,pipe}; ln -s x lab/passwd; mkfifo -m 600 lab/pipe; send
 [ "$(stat -c %h "$T"/far/copy/{passwd,pipe} | xargs)" = "1 1" ]; same lab "$T/far/copy"
 ln -s "$T/etc" lab/t; send; rm lab/t; mv lab/{s,t}; send; same lab "$T/far/copy"; [ "$(cat "$T/etc/e/passwd")" = 1 ]
+ln -f "$T"/far/copy/{t/pipe,pipe}; PENSTOCK_OVERWRITE=1 send; [ "$(stat -c %h "$T/far/copy/pipe")" = 1 ]
+mkdir lab/.penstock-copy; ln -s x lab/.penstock-copy/l; echo 1 >lab/.penstock-copy/f; send; [ -f "$T/far/copy/.penstock-copy" ]; rm -r lab/.penstock-copy; send
+mkdir fake; for to in a b; do ln -sfn $to fake/l; penstock snapshot send fake far -- penstock-rsync "$T/fake" -M--fake-super; done
+mkdir long; long() { penstock snapshot send long far -- penstock-rsync "$T/long"; }; long
+(cd long; for _ in {1..16}; do mkdir "$(printf %0250d 0)"; cd -P 0*; done; echo 1 >"$(printf %060d 0)"); long
 # A path that no program can copy stops only the runs that see it.
 (cd lab; for _ in {1..20}; do mkdir "$(printf %0250d 0)"; cd -P 0*; done); fails_with "4096 bytes" send; rm -r lab/0*; send
 other() { penstock snapshot send other far -- penstock-rsync "$T/disk" "$@"; }
