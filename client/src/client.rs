@@ -33,7 +33,6 @@ use crate::{
     leases::MetaLeases,
     meta::MetaClient,
     storage::{StorageClient, StorageOptions},
-    unreachable::Unreachable,
     usage::{Reporter, Usage},
 };
 
@@ -176,16 +175,12 @@ impl Client {
                     Reporter::start(env, &usage, &mgmtd, &meta, &routing, shutdown.clone())
                         .of(options.mount_point, options.cluster_file)
                 });
-                let renewal = SessionRenewal::new(
-                    renewals,
-                    session,
-                    Unreachable::new(env, &endpoint, &routing),
-                    reporter,
-                );
-                let _renewal = Workers::default().start(env, shutdown, renewal);
+                let renewal = SessionRenewal::new(renewals, session, reporter);
+                let _renewal = Workers::default().start(env, shutdown.clone(), renewal);
             }
             // Of its own, because the numbers of the previous process's updates are not known.
             let updates = endpoint.new_client_id();
+            let only_views = options.only_views;
             let options = StorageOptions {
                 handover: handover.clone(),
                 capabilities: Some(meta.clone()),
@@ -193,7 +188,7 @@ impl Client {
             };
             let (network, map) = (endpoint.clone(), routing.clone());
             let storage = StorageClient::new(env, network, map, updates, options);
-            Ok(Self {
+            let client = Self {
                 env: env.clone(),
                 endpoint,
                 mgmtd,
@@ -204,7 +199,11 @@ impl Client {
                 id,
                 handover,
                 usage,
-            })
+            };
+            if !only_views {
+                crate::waits::start(&client, shutdown);
+            }
+            Ok(client)
         })
     }
 
@@ -335,22 +334,15 @@ impl Renewals {
 struct SessionRenewal {
     renewals: Renewals,
     session: ClientSession,
-    unreachable: Unreachable,
     reporter: Option<Reporter>,
     failures: u64,
 }
 
 impl SessionRenewal {
-    fn new(
-        renewals: Renewals,
-        session: ClientSession,
-        unreachable: Unreachable,
-        reporter: Option<Reporter>,
-    ) -> Self {
+    fn new(renewals: Renewals, session: ClientSession, reporter: Option<Reporter>) -> Self {
         Self {
             renewals,
             session,
-            unreachable,
             reporter,
             failures: 0,
         }
@@ -371,9 +363,7 @@ impl Worker for SessionRenewal {
                     Some(reporter) => reporter.report(self.session.client).await,
                     None => false,
                 };
-                self.unreachable
-                    .check(&self.renewals.mgmtd, self.session.client)
-                    .await;
+
                 let rest = deadline.saturating_duration_since(self.renewals.env.now());
                 Next::Wait(if is_watched {
                     rest.min(RENEW_WATCHED)

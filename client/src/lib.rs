@@ -19,8 +19,8 @@ mod request_ids;
 mod storage;
 mod stripe;
 mod tree;
-mod unreachable;
 mod usage;
+mod waits;
 
 pub use crate::{
     client::{Client, ClientOptions, user_of_process},

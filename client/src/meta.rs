@@ -345,6 +345,7 @@ impl MetaClient {
             grant: None,
             fields: RequestFields {
                 term,
+                declines_write_lease: shared.routing.has_long_wait(crate::storage::UPDATE),
                 ..RequestFields::default()
             },
         };

@@ -19,6 +19,7 @@ mod read;
 mod target_choice;
 #[cfg(test)]
 mod tests;
+mod window;
 mod write;
 mod write_request;
 
@@ -48,13 +49,7 @@ use types::{
     user::Identity,
 };
 
-pub use self::{
-    begun::{AppendRecord, BegunUpdate},
-    layers::{Layers, is_outdated},
-    read::{Found, RangeRead, ReadRange, Reads, join},
-    target_choice::ReplicaChoice,
-    write::{RangeWritten, WriteRange, Writes},
-};
+use self::window::Windows;
 use crate::{
     meta::MetaClient,
     storage::{
@@ -63,18 +58,28 @@ use crate::{
     },
 };
 
+pub use self::{
+    begun::{AppendRecord, BegunUpdate},
+    layers::{Layers, is_outdated},
+    read::{Found, RangeRead, ReadRange, Reads, join},
+    target_choice::ReplicaChoice,
+    write::{RangeWritten, WriteRange, Writes},
+};
+
 /// Requests of one operation that are under way at a time: enough to use every chain of a stripe.
 const PARTS_MAX: usize = 16;
+
+/// The name of updates in logs and metrics.
+pub(crate) const UPDATE: &str = "storage.update";
 
 /// Time limits, and how replicas are chosen. Only tests need anything but the defaults.
 #[derive(Clone, Debug)]
 pub struct StorageOptions {
     /// An operation fails after this long (protocol F3).
     pub operation_limit: Duration,
-    /// How long a head may take to answer before the update is sent again: the head may be waiting
-    /// for a change of its chain.
-    pub write_attempt: Duration,
-    /// How long a replica may take to answer a read before another one is asked.
+
+    /// How long a replica may take to answer a read before another one is asked. Large reads get
+    /// twice as long, and more while others are slow too.
     pub read_attempt: Duration,
     /// Which replica a read asks.
     pub replica_choice: ReplicaChoice,
@@ -93,7 +98,7 @@ impl Default for StorageOptions {
     fn default() -> Self {
         Self {
             operation_limit: OPERATION_LIMIT,
-            write_attempt: Duration::from_secs(10),
+
             read_attempt: Duration::from_secs(3),
             replica_choice: ReplicaChoice::default(),
             hedge_percent: 5,
@@ -126,6 +131,8 @@ struct Shared {
     hedging: Hedging,
     reader: Reader,
     updates: Mutex<Gather<UpdateEntry>>,
+    read_windows: Windows,
+    write_windows: Windows,
     /// One permit for each stripe that is being coded.
     encoding: Semaphore,
     /// For the reads of each I/O thread, with a state machine and connections of its own
@@ -155,6 +162,8 @@ impl StorageClient {
             choice,
             hedging: Hedging::new(options.hedge_percent, options.hedge_delay_min),
             updates: Mutex::default(),
+            read_windows: Windows::new(env),
+            write_windows: Windows::new(env),
             encoding: Semaphore::new(encode::STRIPES_MAX),
             readers: PerThread::default(),
             options,

@@ -211,6 +211,38 @@ groups:
         annotations:
           summary: The disk with the data directory of a manager or metadata server is nearly full.
           remedy: Run `penstock status`.
+      - alert: PenstockRequestsStuck
+        expr: max without (instance) (penstock_cluster_check{check="requests-stuck"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Programs wait for a server.
+          remedy: Run `penstock status`.
+      - alert: PenstockNodeUnreachable
+        expr: max without (instance) (penstock_cluster_check{check="node-unreachable"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The network of a server works only in part.
+          remedy: Run `penstock status`.
+      - alert: PenstockNodeSlow
+        expr: max without (instance) (penstock_cluster_check{check="node-slow"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The network of a storage node is much slower than that of the others.
+          remedy: Run `penstock status`.
+      - alert: PenstockDiskStalled
+        expr: max without (instance) (penstock_cluster_check{check="disk-stalled"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A disk completes no operations.
+          remedy: Run `penstock status`.
       - alert: PenstockLinkCut
         expr: max without (instance) (penstock_cluster_check{check="link-cut"}) > 0
         for: 5m

@@ -502,6 +502,7 @@ fn start_reports(
             }),
     );
     starting.start(disk.watch(&env, config.data.clone()));
+    starting.probe(node, &routing);
     let presence = Presence {
         env,
         mgmtd,

@@ -134,6 +134,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
         .on::<SendHeartbeat, _>(move |(), heartbeat, _| {
             heartbeats.lock().push(heartbeat);
             std::future::ready(Ok(HeartbeatReply {
+                is_set_aside: false,
                 lease_ms: 2000,
                 routing_version: RoutingVersion(1),
                 step_down: Vec::new(),

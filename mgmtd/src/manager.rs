@@ -81,8 +81,7 @@ const STRING_BYTES_MAX: usize = 512;
 const DISKS_MAX: usize = 256;
 /// The longest description of why a disk failed. No node sends a longer one.
 const FAILURE_BYTES_MAX: usize = 64 << 10;
-/// The most targets that one node reports to have, to resync or to be unable to reach: far more
-/// than disks can hold.
+/// The most targets that one node reports to have or to resync: far more than disks can hold.
 const TARGETS_MAX: usize = 64 << 10;
 /// The most nodes: each has an entry in the log and in every map.
 const NODES_MAX: usize = 16 << 10;
@@ -368,29 +367,29 @@ impl Manager {
                 .await?;
         }
         self.note_key(heartbeat, deadline).await;
-        let (accepted, routing_version, step_down, delete) =
-            self.lead(|memory, cluster, now| {
-                let accepted = memory
-                    .check_current(heartbeat.kind)
-                    .and_then(|()| access::check_confirmed(memory, cluster, heartbeat))
-                    .and_then(|()| memory.leases.heartbeat(now, heartbeat, cluster));
-                let mut step_down = stepping_down(heartbeat.node, cluster);
-                let leases = &memory.leases;
-                step_down.extend(leases.out_of_reach(heartbeat.node, &cluster.routing));
-                let delete = memory.deletions.of(cluster, heartbeat.node);
-                (accepted, cluster.routing.version, step_down, delete)
-            })?;
-        let accepted = accepted?;
-        if accepted.news {
-            self.news.notify_one();
-        }
-        Ok(HeartbeatReply {
-            lease_ms: u64::try_from(accepted.lease.as_millis()).unwrap_or(u64::MAX),
-            routing_version,
-            step_down,
-            secret: None,
-            delete,
-        })
+        self.lead(|memory, cluster, now| {
+            let (node, routing) = (heartbeat.node, &cluster.routing);
+            memory.check_current(heartbeat.kind)?;
+            access::check_confirmed(memory, cluster, heartbeat)?;
+            let accepted = memory.leases.heartbeat(now, heartbeat, cluster)?;
+            if accepted.news {
+                self.news.notify_one();
+            }
+            let mut step_down = stepping_down(node, cluster);
+            step_down.extend(memory.leases.stepping_down(node, routing));
+            Ok(HeartbeatReply {
+                lease_ms: u64::try_from(accepted.lease.as_millis()).unwrap_or(u64::MAX),
+                routing_version: routing.version,
+                step_down,
+                secret: None,
+                delete: memory.deletions.of(cluster, node),
+                is_set_aside: memory
+                    .leases
+                    .heard()
+                    .verdicts
+                    .has_to_stand_by(routing, node),
+            })
+        })?
     }
 
     /// Returns the changes since the caller's map. Waits for them if there are none yet.
@@ -609,7 +608,6 @@ fn check_size(heartbeat: &Heartbeat) -> Result<(), Status> {
     let told = [
         heartbeat.targets.len(),
         heartbeat.resyncs.len(),
-        heartbeat.cut_off.len(),
         heartbeat.deleted.len(),
         heartbeat.digests.len(),
     ];

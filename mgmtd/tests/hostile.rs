@@ -19,9 +19,9 @@ use types::{
             AddManager, AddManagerRequest, AddTarget, AppendTable, ChangeJobs, ChangeSetting,
             CreateChains, CreateChainsRequest, DiskReport, EndClientSession, ExtendClientSession,
             FinishUpgrade, ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat,
-            ListClientSessions, ListLosses, ListSettings, PlanRebalance, RemoveManager,
-            RemoveManagerRequest, RemoveTarget, ReportUnreachable, ResyncReport, RotateChain,
-            SendHeartbeat, SendReport, SetPreferred, StartJob, TakeVersion, TargetReport,
+            ListClientSessions, ListLosses, ListSettings, PlanRebalance, Probe, RemoveManager,
+            RemoveManagerRequest, RemoveTarget, ReportWaits, ResyncReport, RotateChain,
+            SendHeartbeat, SendReport, SetPreferred, StartJob, TakeVersion, TargetReport, Waits,
             WatchRouting, WatchRoutingRequest,
         },
         operator::{
@@ -72,9 +72,11 @@ fn heartbeat() -> Heartbeat {
             done_chunks: 5,
             ..ResyncReport::default()
         }],
-        // This could make a target of another node count as Offline, if any target but the last
-        // serving one could report it.
-        cut_off: vec![TargetId(2)],
+        probes: vec![Probe {
+            peer: NodeId(2),
+            age_ms: u32::MAX,
+            result: Err(u8::MAX),
+        }],
         cluster: None,
         principals: RoutingVersion(0),
         deleted: Vec::new(),
@@ -136,7 +138,13 @@ fn cases() -> Vec<Case> {
         Case::of::<GetSpace>(()),
         Case::of::<TakeVersion>(()),
         Case::of::<SendReport>(report(11, "text")),
-        Case::of::<ReportUnreachable>((ClientId(77), vec![NodeId(11)])),
+        Case::of::<ReportWaits>((
+            ClientId(77),
+            Waits {
+                unreachable: vec![NodeId(11)],
+                stuck: Some("a read".to_owned()),
+            },
+        )),
         Case::of::<GetManagers>(()),
     ]
 }

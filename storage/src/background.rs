@@ -6,7 +6,6 @@ pub(crate) mod follow_maps;
 pub(crate) mod heartbeat;
 pub(crate) mod leaving;
 pub(crate) mod lifecycle;
-pub(crate) mod links;
 pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod resync;

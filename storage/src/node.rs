@@ -25,7 +25,7 @@ use types::{
     id::{ChainId, ClientId, DiskIndex, NodeId, RequestId, TargetId},
     rpc::{Caller, mgmtd::StepDown},
     status::{Detail, Status, StatusCode},
-    target::PublicState,
+    target::{LocalState, PublicState},
     user::Identity,
     version::{ChainVersion, RoutingVersion},
 };
@@ -357,17 +357,20 @@ impl Node {
         }
     }
 
-    /// Takes a target out because the manager asks for it: an operator rotates its chain, or its
-    /// predecessor cannot reach it. A resync brings it back as the last target of the chain. The
-    /// request counts only for this version of the chain, and only while another target serves.
+    /// Takes a target out because the manager asks for it: an operator rotates its chain, or it is
+    /// set aside. A resync brings it back as the last target of the chain. The request does not
+    /// count for a later version of the chain. It does for an earlier one, because a node with a
+    /// broken network or disk may not get or store the map (protocol GR4).
     pub(crate) fn step_down(&self, step: StepDown) {
         let Some(target) = self.target(step.target) else {
             return;
         };
         let view = target.view();
-        let current = view.chain.version == step.chain_version
-            && view.public(target.id) == PublicState::Serving
-            && view.chain.serving().count() > 1;
+        let current = if view.chain.version == step.chain_version {
+            view.public(target.id) == PublicState::Serving && view.chain.serving().count() > 1
+        } else {
+            view.chain.version < step.chain_version && view.local == LocalState::UpToDate
+        };
         if current && target.take_out() {
             tracing::info!(
                 target = target.id.0,

@@ -6,7 +6,6 @@ pub(crate) mod file_chunks;
 pub(crate) mod forwarder;
 pub(crate) mod neighbours;
 pub(crate) mod parts;
-pub(crate) mod reach;
 pub(crate) mod seal;
 pub(crate) mod serve_forwarded;
 pub(crate) mod serve_read;

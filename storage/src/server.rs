@@ -17,7 +17,7 @@ use common::{
     logging::LogFormat,
     shutdown::Shutdown,
 };
-use discovery::{MgmtdClient, RoutingCache, follow_principals};
+use discovery::{MgmtdClient, Prober, RoutingCache, follow_principals};
 use futures::future::{BoxFuture, join_all};
 use net::{Endpoint, NetConfig, Transports, protection::Afterwards};
 use role::{
@@ -34,15 +34,12 @@ use types::{
 use self::shown::Meter;
 use crate::{
     background::{
-        deletion, disk_watch::DiskWatch, heartbeat::Heartbeats, leaving, links::Links,
-        scrub::Scrubber,
+        deletion, disk_watch::DiskWatch, heartbeat::Heartbeats, leaving, scrub::Scrubber,
     },
     config::StorageConfig,
-    disk,
-    disk::{Disk, OpenedDisk, admission::Membership},
+    disk::{self, Disk, OpenedDisk, admission::Membership},
     forward_budget::SERVER_BYTES,
-    map_file,
-    map_file::Owner,
+    map_file::{self, Owner},
     node::{Node, Parts},
     service,
 };
@@ -191,6 +188,7 @@ struct Diskless {
     node: Arc<Node>,
     mgmtd: MgmtdClient,
     starting: Starting,
+    prober: Prober,
     /// Heartbeats wait for no other task of a real process, and for no other message
     /// (protocol M10).
     heartbeat_thread: Option<IoThreads>,
@@ -240,6 +238,7 @@ impl Diskless {
         Ok(Self {
             node,
             mgmtd,
+            prober: starting.probe(id, &routing),
             starting,
             heartbeat_thread: None,
         })
@@ -280,13 +279,12 @@ impl Diskless {
     /// reports, and follows its settings.
     fn watch(&mut self, config: &StorageConfig) {
         let (node, starting) = (&self.node, &mut self.starting);
-        let (present, links) = (watch::Sender::new(config.clone()), Arc::<Links>::default());
+        let present = watch::Sender::new(config.clone());
         let disks = DiskWatch::new(node, present.subscribe(), starting.workers());
         starting.spawn("disk-watch", disks.run(starting.shutdown().signal()));
-        let (own, measured, end) = (node.clone(), links.clone(), starting.shutdown().signal());
-        starting.spawn("links", async move { measured.measure(&own, end).await });
+
         let reports = Reports::new(node.id, NodeKind::Storage, self.mgmtd.clone());
-        let meter = Meter::new(node.clone(), links, present.subscribe());
+        let meter = Meter::new(node.clone(), self.prober.clone(), present.subscribe());
         let reports = reports.measuring(move |details| meter.measure(details));
         let own = node.clone();
         starting.report(reports.applying(move |config: StorageConfig| {

@@ -8,7 +8,6 @@
 pub(crate) mod changes;
 pub(crate) mod local_state;
 pub(crate) mod progress;
-pub(crate) mod reach;
 pub(crate) mod unconfirmed;
 
 use std::{
@@ -27,7 +26,7 @@ use common::{
     trace::{self, Subject},
 };
 use engine::ChunkKey;
-use tokio::sync::{Notify, RwLock, RwLockReadGuard, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
 use types::{
     chain::Chain,
     chunk::{ChunkId, ContentDigest},
@@ -38,7 +37,7 @@ use types::{
     version::{ChainVersion, RoutingVersion},
 };
 
-use self::{changes::Changes, progress::Progress, reach::Reach, unconfirmed::Unconfirmed};
+use self::{changes::Changes, progress::Progress, unconfirmed::Unconfirmed};
 use crate::{
     chunk_locks::{ChunkLock, ChunkLocks},
     disk::Disk,
@@ -100,10 +99,7 @@ pub(crate) struct Target {
     pub(crate) resync: Mutex<Option<Progress>>,
     /// The progress of its own rebuild.
     pub(crate) rebuild: Mutex<Option<Progress>>,
-    /// The successors that cannot be reached.
-    pub(crate) reach: Mutex<Reach>,
-    /// Notified when an update has waited long for the successor.
-    pub(crate) doubted: Notify,
+
     /// See `FULL_PAUSE`.
     pub(crate) reopen_after: Mutex<Option<Instant>>,
     /// It is not opened again, because its node is stopping.
@@ -137,8 +133,7 @@ impl Target {
             damaged: Mutex::default(),
             resync: Mutex::default(),
             rebuild: Mutex::default(),
-            reach: Mutex::default(),
-            doubted: Notify::new(),
+
             reopen_after: Mutex::default(),
             closed: AtomicBool::new(false),
             retired: Shutdown::new(),

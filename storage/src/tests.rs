@@ -12,6 +12,5 @@ mod resyncing;
 mod scrubbing;
 mod sealing;
 mod storm;
-mod unreachable;
 mod unreadable;
 mod writing;

@@ -47,6 +47,8 @@ pub(super) struct Servers {
     is_following: AtomicBool,
     /// The value of `moves` when the client has last left a server that was silent.
     left: watch::Sender<Option<u64>>,
+    /// The last server that has stopped granting terms, and in whose place another one does.
+    replaced: watch::Sender<Arc<str>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +58,8 @@ struct State {
     /// one that serves.
     order: (Option<RoutingVersion>, Vec<(Arc<str>, bool)>),
     current: Option<Arc<str>>,
+    /// The server that has granted the last term, and whether it has failed to renew that.
+    home: Option<(Arc<str>, bool)>,
     /// How often `current` has changed.
     moves: u64,
     /// Since when the first server has been first, and has not been tried.
@@ -116,6 +120,7 @@ impl Servers {
             }),
             is_following: AtomicBool::new(false),
             left: watch::Sender::new(None),
+            replaced: watch::Sender::default(),
         }
     }
 
@@ -210,6 +215,9 @@ impl Servers {
         failure: Option<StatusCode>,
         follows: bool,
     ) {
+        if follows {
+            self.note_term(&chosen.address, failure.is_none());
+        }
         if failure.is_none() && !chosen.is_owner {
             return;
         }
@@ -238,6 +246,22 @@ impl Servers {
         }
     }
 
+    /// A server that is cut off from its log keeps its requests, and cannot know that another one has
+    /// taken over (protocol GR12).
+    fn note_term(&self, address: &Arc<str>, is_granted: bool) {
+        let mut state = self.state.lock();
+        if let Some((_, has_failed)) = state.home.as_mut().filter(|(home, _)| home == address) {
+            *has_failed = !is_granted;
+        } else if is_granted
+            && let Some((before, true)) = state.home.replace((address.clone(), false))
+        {
+            state
+                .silent
+                .insert(before.clone(), self.env.now() + SILENT_FOR);
+            self.replaced.send_replace(before);
+        }
+    }
+
     /// Returns when it is no use to wait for this server any longer: another request has found it
     /// silent, or the managers have.
     pub(super) async fn until_silent(&self, chosen: &Chosen, routing: &RoutingCache) {
@@ -251,11 +275,15 @@ impl Servers {
                 && map.metadata_server_for(0).is_some()
         };
         let (mut maps, mut left) = (routing.subscribe(), self.left.subscribe());
+        let mut replaced = self.replaced.subscribe();
+        let is_replaced = async {
+            while replaced.changed().await.is_ok() && *replaced.borrow() != chosen.address {}
+        };
         let was_alive = !has_failed(&maps.borrow());
         tokio::select! {
             Ok(()) = async { maps.wait_for(has_failed).await.map(drop) }, if was_alive => {}
             Ok(()) = async { left.wait_for(|left| *left >= Some(chosen.moves)).await.map(drop) }, if !chosen.is_owner => {}
-            else => std::future::pending().await,
+            () = is_replaced => {}
         }
     }
 }

@@ -26,6 +26,7 @@ use types::{
         },
     },
     status::{Outcome, Status, StatusCode},
+    timeouts::UPDATE_ATTEMPT_LIMIT,
 };
 
 use crate::{
@@ -580,7 +581,7 @@ impl Shared {
             };
             let request = |chain: &Chain| request(chain, shown);
             let map = self.routing.current();
-            let until = retries.attempt_deadline(self.options.write_attempt);
+            let until = retries.attempt_deadline(UPDATE_ATTEMPT_LIMIT);
             let asked = self.ask_head_once::<M>(&map, chain, &request, until).await;
             if let (Some(inode), Err(status)) = (file, &asked) {
                 self.failed_with(shown, inode, status);

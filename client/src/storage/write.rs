@@ -531,7 +531,7 @@ impl Shared {
                 Ok(done) => return (Ok(done), true),
                 Err(not_done) => not_done,
             };
-            let retries = retries.get_or_insert_with(|| self.retries("storage.update", deadline));
+            let retries = retries.get_or_insert_with(|| self.retries(super::UPDATE, deadline));
             let waited = match not_done {
                 NotDone::Refused(status) => return (Err(status), true),
                 // A repetition would not have the same bytes.

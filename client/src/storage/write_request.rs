@@ -1,7 +1,7 @@
 //! Sends updates to the heads of their chains. Those for one node share a request (`gather`,
 //! protocol W13).
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use common::{
     buf::{BUF_ALIGN, Payload, ProgramBuf, SharedBuf},
@@ -11,7 +11,6 @@ use common::{
 use discovery::gather::{
     Entry, Gather, NODE_AND_CHUNK, Sender, UPDATE_BYTES_MAX, Waiting, given_up,
 };
-use futures::FutureExt;
 use net::{Bulk, Parts};
 use tokio::sync::oneshot;
 use types::{
@@ -26,6 +25,7 @@ use types::{
         storage::{Guard, UpdateChunks, UpdateDone, UpdateItem, UpdateReply, UpdateRequest},
     },
     status::{Outcome, Status, StatusCode},
+    timeouts::UPDATE_ATTEMPT_LIMIT,
 };
 
 use crate::{storage::Shared, stripe};
@@ -223,15 +223,35 @@ impl Shared {
             guard: job.guard,
             capability,
         };
-        let until = deadline.min(self.env.now() + self.options.write_attempt);
         let chunk = [node.0.into(), job.chunk.inode.0, job.chunk.index.into()];
         let _step = trace::step("storage.update", Subject::Numbers(NODE_AND_CHUNK, chunk));
         let is_head = |map: &RoutingInfo| stripe::is_head(map, chain.id, head);
+        let bytes = job.payload.as_ref().map_or(0, |payload| payload.len());
+        let admitted = pin!(async {
+            let admitted = self
+                .write_windows
+                .admit(node, chain.id, bytes, deadline)
+                .await?;
+            let until = deadline.min(self.env.now() + UPDATE_ATTEMPT_LIMIT);
+            let result = self.send_update(map, node, item, job, until).await;
+            admitted.end(result.is_ok());
+            result
+        });
+        self.while_it_holds(is_head, admitted).await
+    }
+
+    async fn send_update(
+        self: &Arc<Self>,
+        map: &RoutingInfo,
+        node: NodeId,
+        item: UpdateItem,
+        job: &Job<'_>,
+        until: Instant,
+    ) -> Result<UpdateDone, NotDone> {
         if let Some(from) = job.program() {
             let address = stripe::address_of_node(map, node).map_err(NotDone::NotRun)?;
             // In a box, because all other updates would need the memory.
-            let result = Box::pin(self.send_from(address, item, from, until));
-            return self.while_it_holds(is_head, result).await;
+            return Box::pin(self.send_from(address, item, from, until)).await;
         }
         let (done, result) = oneshot::channel();
         let entry = UpdateEntry {
@@ -242,9 +262,9 @@ impl Shared {
             done,
         };
         self.gather(node, entry);
-        let result =
-            result.map(|result| result.unwrap_or_else(|_| Err(NotDone::Unknown(given_up()))));
-        self.while_it_holds(is_head, result).await
+        result
+            .await
+            .unwrap_or_else(|_| Err(NotDone::Unknown(given_up())))
     }
 
     /// Sends an update from the memory of a program, in a request of its own.

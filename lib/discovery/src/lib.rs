@@ -15,6 +15,7 @@ mod cluster_config;
 mod metrics;
 mod mgmtd;
 mod principals;
+mod prober;
 mod retry;
 mod routing_cache;
 mod session_clock;
@@ -26,7 +27,8 @@ pub use crate::{
     metrics::retried,
     mgmtd::{MgmtdClient, is_for_another_member},
     principals::follow_principals,
-    retry::{Retries, RetryState, is_for_another_replica, is_silence},
+    prober::Prober,
+    retry::{LongWait, Retries, RetryState, is_for_another_replica, is_silence},
     routing_cache::RoutingCache,
     session_clock::SessionClock,
 };

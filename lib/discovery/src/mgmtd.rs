@@ -55,6 +55,8 @@ struct ManagerChoice {
     next_request: AtomicU64,
     choice: Mutex<Choice>,
     session: SessionClock,
+    /// See `HeartbeatReply::is_set_aside`.
+    is_set_aside: watch::Sender<bool>,
     /// The last list that `follow_principals` has received.
     list: watch::Sender<Arc<PrincipalList>>,
 }
@@ -99,6 +101,7 @@ impl MgmtdClient {
             client,
             next_request: AtomicU64::new(1),
             session: SessionClock::default(),
+            is_set_aside: watch::Sender::default(),
             list: watch::Sender::default(),
         };
         Self(Arc::new(choice), endpoint)
@@ -147,11 +150,19 @@ impl MgmtdClient {
         }
     }
 
-    /// Takes the secret for capabilities from the reply to a heartbeat (protocol AU13).
-    pub fn learn_secret(&self, reply: &HeartbeatReply) {
+    /// Takes what the reply to a heartbeat tells all servers.
+    pub fn learn_from(&self, reply: &HeartbeatReply) {
         if let (Some(protection), Some(secret)) = (self.1.protection(), &reply.secret) {
             protection.learn_secret(secret.clone(), self.0.env.now());
         }
+        self.0
+            .is_set_aside
+            .send_if_modified(|it| std::mem::replace(it, reply.is_set_aside) != *it);
+    }
+
+    /// Whether the managers want another server to serve in place of this one.
+    pub fn is_set_aside(&self) -> watch::Receiver<bool> {
+        self.0.is_set_aside.subscribe()
     }
 
     /// Sets the current managers. The managers of the configuration are asked after these, because

@@ -8,7 +8,7 @@
 //!
 //! This module never decides whether an update ran. The reply says this (`types::status::Outcome`).
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use common::{
     backoff::Backoff,
@@ -149,7 +149,19 @@ pub struct RetryState {
     backoff: Backoff,
     /// The last failure other than a timeout.
     cause: Option<Status>,
-    warned: bool,
+    /// Set after `WARN_AFTER`.
+    wait: Option<Arc<LongWait>>,
+}
+
+/// An operation that has been repeated for a while.
+#[derive(Debug)]
+pub struct LongWait {
+    /// Its name in logs.
+    pub operation: &'static str,
+    /// When its retries began.
+    pub since: Instant,
+    /// Its last failure.
+    pub status: Status,
 }
 
 impl<'a> Retries<'a> {
@@ -166,7 +178,7 @@ impl<'a> Retries<'a> {
             deadline,
             backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
             cause: None,
-            warned: false,
+            wait: None,
         };
         Self::resume(env, routing, state)
     }
@@ -281,11 +293,21 @@ impl<'a> Retries<'a> {
 
     fn log(&mut self, status: &Status) {
         let waited = self.env.now().saturating_duration_since(self.state.started);
-        if waited >= WARN_AFTER && !self.state.warned {
-            self.state.warned = true;
+        if waited >= WARN_AFTER && self.state.wait.is_none() {
             tracing::warn!(operation = self.state.operation, waited_ms = waited.as_millis(), %status, "still trying");
         } else {
             tracing::debug!(operation = self.state.operation, %status, "trying again");
+        }
+        if waited >= WARN_AFTER {
+            let wait = self.state.wait.insert(Arc::new(LongWait {
+                operation: self.state.operation,
+                since: self.state.started,
+                status: status.clone(),
+            }));
+            // The server works on such a request.
+            if status.code != StatusCode::InProgress {
+                self.routing.note_wait(wait);
+            }
         }
     }
 }

@@ -4,7 +4,12 @@
 //! may offer a map, and only a newer one is accepted. The manager answers with the changes since
 //! the known version, or with the whole map if that version is too old.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use common::{
     backoff::Backoff,
@@ -25,7 +30,7 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::mgmtd::MgmtdClient;
+use crate::{mgmtd::MgmtdClient, retry::LongWait};
 
 /// How long a poll waits at the manager for a newer map.
 const POLL: Duration = Duration::from_secs(20);
@@ -57,6 +62,8 @@ struct MapWatch {
     follower: Option<Follower>,
     /// Why the managers have refused the last poll.
     refusal: Mutex<Option<String>>,
+    /// For each kind of the operations that use this map.
+    oldest_waits: Mutex<BTreeMap<&'static str, Weak<LongWait>>>,
 }
 
 /// A storage node, and the map that it had stored when it started.
@@ -114,7 +121,35 @@ impl RoutingCache {
             asking: tokio::sync::Mutex::new(None),
             follower,
             refusal: Mutex::default(),
+            oldest_waits: Mutex::default(),
         }))
+    }
+
+    /// The operation that has been repeated for the longest time.
+    pub fn oldest_wait(&self) -> Option<Arc<LongWait>> {
+        self.0
+            .oldest_waits
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .min_by_key(|it| it.since)
+    }
+
+    /// Whether an operation of this kind has been repeated for some seconds.
+    pub fn has_long_wait(&self, operation: &str) -> bool {
+        self.0
+            .oldest_waits
+            .lock()
+            .get(operation)
+            .is_some_and(|it| it.strong_count() > 0)
+    }
+
+    pub(crate) fn note_wait(&self, wait: &Arc<LongWait>) {
+        let mut waits = self.0.oldest_waits.lock();
+        let oldest = waits.entry(wait.operation).or_default();
+        if oldest.upgrade().is_none_or(|it| wait.since <= it.since) {
+            *oldest = Arc::downgrade(wait);
+        }
     }
 
     /// Starts the watch, which ends at shutdown. `None` for a detached cache.

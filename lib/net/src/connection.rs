@@ -21,7 +21,10 @@ use common::{
     trace::TraceId,
 };
 use tokio::sync::mpsc;
-use types::status::{Status, StatusCode};
+use types::{
+    rpc::Service,
+    status::{Status, StatusCode},
+};
 
 use self::mem::MemNetwork;
 use crate::{
@@ -204,6 +207,17 @@ pub(crate) struct Outgoing {
     /// Takes the results that come before the reply. Its capacity is the number of parts of the
     /// request.
     pub(crate) results: Option<mpsc::Sender<RawResults>>,
+}
+
+impl Outgoing {
+    /// Whether the call fails when its connection makes no progress (protocol GR1). Calls to
+    /// managers have short limits instead: in an overload, new connections would add to their load.
+    fn is_watched(&self) -> bool {
+        !matches!(
+            Service::from_number(self.service),
+            Some(Service::Mgmtd | Service::Raft)
+        )
+    }
 }
 
 /// A buffer of a call in the memory of a program (protocol ZC2, ZC6).

@@ -172,7 +172,7 @@ impl Endpoint {
         self.with_own_connections(Purpose::Heartbeats)
     }
 
-    fn with_own_connections(&self, purpose: Purpose) -> Self {
+    pub(crate) fn with_own_connections(&self, purpose: Purpose) -> Self {
         let Inner {
             env,
             buffers,
@@ -491,9 +491,23 @@ impl Endpoint {
         address: &str,
         deadline: Instant,
     ) -> Result<&'static str, Status> {
-        let peer = self.0.pool.peer(address);
-        let connection = self.0.pool.get(&peer, usize::MAX, deadline).await?;
-        Ok(connection.transport())
+        Ok(self
+            .connection_to(address, usize::MAX, deadline)
+            .await?
+            .transport())
+    }
+
+    /// The connection for a call whose longest buffer has `longest` bytes.
+    pub(crate) async fn connection_to(
+        &self,
+        address: &str,
+        longest: usize,
+        deadline: Instant,
+    ) -> Result<Arc<dyn Connection>, Status> {
+        self.0
+            .pool
+            .get(&self.0.pool.peer(address), longest, deadline)
+            .await
     }
 
     /// Serves `handler` at `listen` until shutdown. May be called for several addresses.

@@ -19,9 +19,9 @@ const HEADER_VERSION: u8 = 1;
 
 /// The lowest version of the protocol that this release speaks. Both sides use the highest version
 /// that both know (protocol T4).
-pub(crate) const VERSION_MIN: u16 = 7;
+pub(crate) const VERSION_MIN: u16 = 8;
 /// The highest version of the protocol that this release speaks.
-pub(crate) const VERSION_MAX: u16 = 7;
+pub(crate) const VERSION_MAX: u16 = 8;
 
 /// Set on a Reply whose body is a `Status`.
 pub(crate) const FLAG_FAILED: u16 = 1;
@@ -36,6 +36,12 @@ pub(crate) const FLAG_SOURCES_IN_MEMORY: u16 = 4;
 /// Set on a Request whose destinations lie in memory that the server accesses directly. The server
 /// writes to them itself and sends no Push.
 pub(crate) const FLAG_DESTINATIONS_IN_MEMORY: u16 = 8;
+
+/// Set on a Request whose caller expects Progress frames until the reply.
+pub(crate) const FLAG_WATCHED: u16 = 16;
+
+/// Set on a Progress frame of a server that reads nothing, because it has too many requests.
+pub(crate) const FLAG_PAUSED: u16 = 32;
 
 /// The longest reason in a Goodbye.
 pub(crate) const GOODBYE_BYTES_MAX: usize = 256;
@@ -57,6 +63,8 @@ pub(crate) enum Kind {
     /// Server to client: results of some parts of a request whose other parts still run, and the
     /// destinations that belong to the client again.
     Results = 6,
+    /// Server to client: how many bytes it has received, in place of the request id.
+    Progress = 7,
 }
 
 impl Kind {
@@ -68,6 +76,7 @@ impl Kind {
             Self::Push,
             Self::Goodbye,
             Self::Results,
+            Self::Progress,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == number)
@@ -217,14 +226,14 @@ impl Header {
         let body_max = match self.kind {
             Kind::Hello => HELLO_LENGTH_MAX as u64,
             Kind::Goodbye => GOODBYE_BYTES_MAX as u64,
-            Kind::Push => 0,
+            Kind::Push | Kind::Progress => 0,
             Kind::Request | Kind::Reply | Kind::Results => u64::from(limits.body_bytes_max),
         };
         let (payload_max, buffers_max) = match self.kind {
             Kind::Request => (limits.payload_bytes_max, limits.buffers_max),
             Kind::Push => (limits.payload_bytes_max, 0),
             Kind::Results => (0, limits.buffers_max),
-            Kind::Hello | Kind::Reply | Kind::Goodbye => (0, 0),
+            Kind::Hello | Kind::Reply | Kind::Goodbye | Kind::Progress => (0, 0),
         };
         let buffers = u64::from(self.source_count) + u64::from(self.destination_count);
         at_most("a body", u64::from(self.body_length), body_max)?;

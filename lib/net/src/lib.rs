@@ -36,7 +36,7 @@ pub use crate::{
     config::NetConfig,
     connection::{
         ServeError, Server, Transports,
-        mem::{Gone, LinkFaults, MemNetwork},
+        mem::{Gone, LinkFaults, LinkLimits, MemNetwork},
     },
     endpoint::{EncodedRequest, Endpoint, Parts, Reply},
     rpc::{

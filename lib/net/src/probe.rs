@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use common::env::{Env, Instant};
 use futures::future::join_all;
 use types::{envelope::RequestFields, id::RequestId, rpc::Caller, status::Status, user::Identity};
@@ -10,7 +11,8 @@ use types::{envelope::RequestFields, id::RequestId, rpc::Caller, status::Status,
 use crate::{
     buf::Bulk,
     endpoint::Endpoint,
-    rpc::probe::{BYTES, Fill, Release, Take},
+    pool::Purpose,
+    rpc::probe::{BYTES, ECHO_BYTES, Echo, Fill, Release, Take},
 };
 
 /// The requests at the same time for the bandwidth.
@@ -56,6 +58,25 @@ pub async fn release(
     endpoint
         .ask::<Release>(address, &caller(endpoint), &(), deadline)
         .await
+}
+
+/// Sends several large packets to a server and back (protocol GR2). Returns how long that has taken.
+/// The connection is a new one, so that nothing is queued before them.
+///
+/// # Errors
+/// When no connection can be made, or it makes no progress.
+pub async fn echo(env: &Env, endpoint: &Endpoint, address: &str) -> Result<Duration, Status> {
+    static ZEROS: [u8; ECHO_BYTES] = [0; _];
+    let (endpoint, deadline) = (
+        endpoint.with_own_connections(Purpose::Shared),
+        env.now() + LIMIT,
+    );
+    endpoint.connection_to(address, 0, deadline).await?;
+    let (began, bytes) = (env.now(), Bytes::from_static(&ZEROS));
+    endpoint
+        .ask::<Echo>(address, &caller(&endpoint), &bytes, deadline)
+        .await?;
+    Ok(env.now().saturating_duration_since(began))
 }
 
 /// Measures the network to a server, for `duration` in each direction.

@@ -59,6 +59,10 @@ pub(crate) trait WriteHalf: Send + Sync {
     /// Waits until something can be sent, or until the connection has ended.
     async fn writable(&self) -> io::Result<()>;
 
+    /// What the kernel still holds is dropped when the stream is closed. It would arrive after the
+    /// repair of the network, when its requests have long been repeated.
+    fn reset(&self) {}
+
     /// The stream of TCP below, for the runtime of the caller. The peer notices nothing. Both
     /// halves must not be used any more.
     fn move_here(self: Box<Self>) -> io::Result<tokio::net::TcpStream> {

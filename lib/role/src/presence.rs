@@ -58,7 +58,7 @@ impl Reporter for Presence {
         let call = self
             .mgmtd
             .call_within::<SendHeartbeat>(heartbeat, limit, ATTEMPT);
-        let answer = call.await.map(|reply| self.mgmtd.learn_secret(&reply));
+        let answer = call.await.map(|reply| self.mgmtd.learn_from(&reply));
         self.answered = match answer.as_ref().map_err(|status| status.code) {
             Ok(()) => Some(heartbeat.number),
             // This leader does not know that heartbeat.

@@ -1,6 +1,6 @@
 //! The task that sends the reports of a server, and follows its settings.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use common::{config, env::Env, logging, panics};
 use types::{
@@ -20,15 +20,48 @@ use crate::{
 /// A changed file is read a second time after this pause, because a program may just be writing it.
 const SETTLE: Duration = Duration::from_millis(200);
 
+/// The TCP segments that this machine had sent and sent again at each of the last reports.
+#[derive(Default)]
+struct Segments(VecDeque<[u64; 2]>);
+
+impl Segments {
+    const REPORTS: usize = 15;
+    /// Fewer segments say nothing.
+    const SENT_MIN: u64 = 10_000;
+
+    /// Takes `/proc/net/snmp`, and returns `ServerDetails::retransmitted`.
+    fn retransmitted(&mut self, snmp: &str) -> Option<u64> {
+        let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:"));
+        let columns = lines.next()?.split(' ').zip(lines.next()?.split(' '));
+        let count = |wanted| {
+            columns
+                .clone()
+                .find(|(name, _)| *name == wanted)?
+                .1
+                .parse()
+                .ok()
+        };
+        self.0.truncate(Self::REPORTS);
+        self.0
+            .push_front([count("OutSegs")?, count("RetransSegs")?]);
+        let (last, first) = (self.0.front()?, self.0.back()?);
+        let [sent, again] = [0, 1].map(|index| last[index].saturating_sub(first[index]));
+        (sent >= Self::SENT_MIN).then(|| again * 1000 / sent)
+    }
+}
+
 /// Sends reports and follows the settings, until it is dropped.
 pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Settings<R>) {
     let (mut applied, mut kept) = (settings.merged.clone(), settings.accepted.clone());
-    let mut followed = Vec::new();
+    let (mut followed, mut segments) = (Vec::new(), Segments::default());
     loop {
         let (due, reported) = (env.now() + REPORT_INTERVAL, settings.states.clone());
         let mut details = ServerDetails {
             awaiting_restart: settings.awaiting_restart(),
             panic_count: panics::failed_requests(),
+            retransmitted: segments
+                .retransmitted(&std::fs::read_to_string("/proc/net/snmp").unwrap_or_default())
+                .unwrap_or(0),
             ..reports.details.clone()
         };
         let report = ServerReport {
@@ -133,5 +166,17 @@ async fn read_again<R: Role>(env: &Env, settings: &mut Settings<R>) {
         Err(reason) => {
             tracing::warn!(file = %file.display(), reason, "the changed configuration is not valid, and is ignored")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_recent_retransmissions_of_a_busy_machine_count() {
+        let mut segments = super::Segments::default();
+        let shares = ["50000 9000", "50100 9050", "70000 9400"].map(|counts| {
+            segments.retransmitted(&format!("Ip: 1\nTcp: OutSegs RetransSegs\nTcp: {counts}\n"))
+        });
+        assert_eq!(shares, [None, None, Some(20)]);
     }
 }

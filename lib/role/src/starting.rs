@@ -12,7 +12,7 @@ use common::{
     shutdown::{Shutdown, ShutdownSignal},
     worker::{Worker, Workers},
 };
-use discovery::{MgmtdClient, RoutingCache};
+use discovery::{MgmtdClient, Prober, RoutingCache};
 use net::{Endpoint, Handler, Server, protection::Protection};
 use types::{
     claim::Claim,
@@ -67,14 +67,17 @@ pub struct Starting {
     shutdown: Shutdown,
     tasks: Vec<Supervised>,
     task_limit: Option<Duration>,
-    protection: Option<Protection>,
     reports: Option<Reports>,
     claim: Option<NodeClaim>,
+    endpoint: Endpoint,
+    prober: Option<Prober>,
 }
 
-/// Adds to heartbeats which list of those who may connect the server uses, and its present key.
+/// Adds to heartbeats which list of those who may connect the server uses, its present key, and
+/// the results of its probes.
 struct Confirming<R> {
     reporter: R,
+    prober: Option<Prober>,
     protection: Option<Protection>,
 }
 
@@ -88,6 +91,7 @@ impl<R: Reporter> Reporter for Confirming<R> {
                 *address = protection.address(address);
             }
         }
+        heartbeat.probes = self.prober.iter().flat_map(Prober::report).collect();
         self.reporter.report(heartbeat);
     }
 
@@ -160,7 +164,8 @@ impl Starting {
             shutdown: shutdown.clone(),
             tasks: Vec::new(),
             task_limit: None,
-            protection: endpoint.protection().cloned(),
+            endpoint: endpoint.clone(),
+            prober: None,
             reports: None,
             claim: None,
         };
@@ -284,6 +289,16 @@ impl Starting {
         self.claim.insert(handle).clone()
     }
 
+    /// Starts to probe the other servers. Heartbeats that begin later carry the results.
+    pub fn probe(&mut self, node: NodeId, routing: &RoutingCache) -> Prober {
+        let prober = Prober::new(&self.env, &self.endpoint, routing);
+        self.spawn(
+            "probes",
+            prober.clone().run(Some(node), self.shutdown.signal()),
+        );
+        self.prober.insert(prober).clone()
+    }
+
     /// Sends the heartbeats of this node; for `spawn`. After `claim`, they begin when the server
     /// has the id.
     pub fn heartbeats<R: Reporter>(
@@ -307,7 +322,7 @@ impl Starting {
             targets: Vec::new(),
             routing_version: RoutingVersion(0),
             resyncs: Vec::new(),
-            cut_off: Vec::new(),
+            probes: Vec::new(),
             cluster: None,
             principals: RoutingVersion(0),
             deleted: Vec::new(),
@@ -317,7 +332,8 @@ impl Starting {
         };
         let reporter = Confirming {
             reporter,
-            protection: self.protection.clone(),
+            protection: self.endpoint.protection().cloned(),
+            prober: self.prober.clone(),
         };
         heartbeat::run(
             self.env.clone(),

@@ -102,11 +102,10 @@ kinds! {
     ServerDiskFull = "server-disk-full", Warning;
     /// A storage node cannot write the file `MAP` into its data directory.
     MapNotStored = "map-not-stored", Warning;
-    /// A storage node cannot reach one that it should resync, or for 10 to 20 s a client has not
-    /// reached a server that is alive.
+    /// Probes fail between two servers, or from a client to a server that is alive.
     LinkCut = "link-cut", Warning;
-    /// For 10 s, each round trip between two storage nodes has taken five times as long as is
-    /// typical, and more than 20 ms.
+    /// Five probes in a row from a storage node to another server have taken five times as long as
+    /// is typical, and more than 20 ms.
     LinkSlow = "link-slow", Warning;
     /// FoundationDB throttles: a transaction waits for more than 0.25 s before it can begin.
     MetaThrottled = "meta-throttled", Warning;
@@ -155,6 +154,17 @@ kinds! {
     FilesetFailing = "fileset-failing", Warning;
     /// Background work of a metadata server, such as freeing a snapshot, has failed for a minute.
     WorkFailing = "work-failing", Warning;
+    /// A request of a client has failed and was repeated for 10 s, so a program probably hangs.
+    RequestsStuck = "requests-stuck", Error;
+    /// A server sends heartbeats, but the probes of others do not reach it, or its own reach none.
+    NodeUnreachable = "node-unreachable", Warning;
+    /// For 30 s, probes of a storage node have taken ten times as long as is typical and more than
+    /// 20 ms, although it has little to do.
+    NodeSlow = "node-slow", Warning;
+    /// A disk has completed none of its reads, or none of its writes, for 5 s.
+    DiskStalled = "disk-stalled", Warning;
+    /// The machine of a server has sent more than 1 % of its TCP segments again in the last 30 s.
+    PacketLoss = "packet-loss", Note;
 }
 
 impl Kind {

@@ -94,6 +94,8 @@ pub struct ServerDetails {
     pub panic_count: u64,
     /// The background work that has failed for a minute, with its reasons.
     pub failing_work: Vec<String>,
+    /// How many of a thousand TCP segments its machine has lately sent again.
+    pub retransmitted: u64,
 }
 
 /// See `ServerDetails::quotas`.

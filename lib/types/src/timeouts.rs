@@ -27,6 +27,15 @@ pub const OPERATION_LIMIT: Duration = Duration::from_secs(60);
 /// A client asks another metadata server after this long without an answer. A truncate may have to
 /// remove many chunks first.
 pub const META_ATTEMPT_LIMIT: Duration = Duration::from_secs(10);
+/// How often a server reports its progress on a connection with requests (protocol GR1).
+pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A connection is dead after this many intervals without progress.
+pub const DEAD_INTERVALS: u32 = 5;
+
+/// An update is sent again after this long, even if its connection works and its chain is the same.
+pub const UPDATE_ATTEMPT_LIMIT: Duration = Duration::from_secs(60);
+
 /// How long buffered data is repeated under its tag (protocol B5). After that, it is checked and
 /// sent as a new update. Appended data is given up then, because it could be in the file twice.
 pub const SEND_LIMIT: Duration = Duration::from_secs(3600);

@@ -351,8 +351,12 @@ impl LogKeeper {
                 .position
                 .writer
                 .is_none_or(|writer| Some(writer) == applied.own);
-            let has_waited = asked >= since + TAKEOVER_AFTER;
-            if (is_free || has_waited) && self.leave.lock().await.is_empty() {
+            let may_serve = if *self.files.mgmtd.is_set_aside().borrow() {
+                asked >= since + 2 * TAKEOVER_AFTER
+            } else {
+                is_free || asked >= since + TAKEOVER_AFTER
+            };
+            if may_serve && self.leave.lock().await.is_empty() {
                 return Ok((applied, reader.cursor));
             }
             self.set(Activity::StandingBy(

@@ -98,12 +98,22 @@ impl Appender<'_> {
         Ok(())
     }
 
+    /// Stops serving, and says so in the log.
+    async fn resign(&mut self) -> Result<(), Failure> {
+        let now = self.keeper.env.now();
+        self.commits.set_valid_until(now);
+        self.keeper.namespace.leases.set_valid_until(now);
+        self.append(Head::Batch { writer: None }, &[]).await?;
+        self.apply(Batch::default(), None).await
+    }
+
     /// Appends what comes, until this server leaves.
     async fn run(
         &mut self,
         mut next_log: watch::Receiver<Option<NamespaceFile>>,
     ) -> Result<(), Failure> {
         let (env, mut leave) = (&self.keeper.env, self.keeper.leave.lock().await);
+        let mut is_set_aside = self.keeper.files.mgmtd.is_set_aside();
         loop {
             let heartbeat = self
                 .appended
@@ -111,13 +121,15 @@ impl Appender<'_> {
             tokio::select! {
                 biased;
                 done = leave.recv() => {
-                    self.commits.set_valid_until(env.now());
-                    self.keeper.namespace.leases.set_valid_until(env.now());
-                    self.append(Head::Batch { writer: None }, &[]).await?;
-                    self.apply(Batch::default(), None).await?;
+                    self.resign().await?;
                     drop(done);
                     return Ok(());
                 }
+                // Only a change counts, so this server goes on if no other one has taken over.
+                Ok(()) = is_set_aside.changed() => if *is_set_aside.borrow() {
+                    self.resign().await?;
+                    return Err(Failure::Overtaken);
+                },
                 Ok(()) = next_log.changed() => {
                     let next = next_log.borrow_and_update().clone();
                     if let Some(next) = next.filter(|next| next.id > self.log.id) {

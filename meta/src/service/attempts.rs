@@ -190,7 +190,8 @@ impl Namespace {
             author.reading = Reading::Attributes;
         }
         let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let leased = NewWriteLease::new(self, *asking, fresh, plan.session);
+        let session = plan.session.filter(|_| !caller.fields.declines_write_lease);
+        let leased = NewWriteLease::new(self, *asking, fresh, session);
         let result = self.until_satisfied(&kv, &mut ctx, deadline, call).await;
         ctx.admissions.clear();
         self.end_closed(&ctx.open_elsewhere, deadline).await;

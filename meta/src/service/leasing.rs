@@ -233,6 +233,7 @@ impl Namespace {
         // A client that opens a file for itself does not note the lease, and so it would not give
         // it back when it is idle.
         if caller.identity == Identity::of_client()
+            || caller.fields.declines_write_lease
             || is_shared && !is_alone
             || !self.leases.grant_write_lease(asking, opened, false)
         {

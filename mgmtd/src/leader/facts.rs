@@ -24,13 +24,13 @@ use types::{
     release::{self, RELEASE},
     report::QuotaUse,
     routing::RoutingInfo,
-    rpc::mgmtd::{DiskSpace, SpaceReply},
+    rpc::mgmtd::{DiskSpace, SpaceReply, Waits},
     target::{PublicState, Target},
     version::RoutingVersion,
 };
 
 use super::{
-    lease::Heard,
+    lease::{Heard, Verdicts},
     reports::{AllDetails, Reports, ServerReports},
 };
 use crate::state::{cluster::Cluster, command::Location, lineage::Behind, placement::Space};
@@ -52,6 +52,9 @@ pub struct JobSettings {
     pub delete_after_ms: u64,
     /// The most copies at a time; chains that lack replicas can exceed it.
     pub moves_max: u32,
+    /// A disk, node or link that was set aside returns when it has worked for this long, or up to 60
+    /// times as long if that happens again. With 0, no serving replica is set aside.
+    pub set_aside_ms: u32,
 }
 
 impl Default for JobSettings {
@@ -64,6 +67,7 @@ impl Default for JobSettings {
             rebalance_after_ms: 10 * MINUTE,
             delete_after_ms: 10 * MINUTE,
             moves_max: 16,
+            set_aside_ms: 10_000,
         }
     }
 }
@@ -124,8 +128,9 @@ pub(crate) struct Facts {
     pub(crate) details: AllDetails,
     /// The most notable filesets, in the order of `FilesetInfo::rank`.
     pub(crate) filesets: Arc<[FilesetInfo]>,
-    /// Clients, each with a server that it cannot reach.
-    pub(crate) unreachable: Vec<(String, NodeId)>,
+    /// Clients, each with what it waits for.
+    pub(crate) waits: Vec<(String, Waits)>,
+    pub(crate) verdicts: Arc<Verdicts>,
     /// For how long some server has not reported the release of this manager, or the cluster has
     /// had a lower level.
     pub(crate) upgrading: Option<Duration>,
@@ -157,8 +162,11 @@ impl Facts {
     /// The disks that can get targets.
     pub(crate) fn usable(&self, cluster: &Cluster) -> BTreeMap<Location, Space> {
         let disks = self.disks.iter();
-        let usable =
-            disks.filter(|(at, disk)| disk.failure.is_none() && !cluster.jobs.is_drained(**at));
+        let usable = disks.filter(|(at, disk)| {
+            disk.failure.is_none()
+                && !cluster.jobs.is_drained(**at)
+                && !self.verdicts.is_aside(**at)
+        });
         let space = |disk: &DiskSpace| Space {
             capacity: disk.capacity_bytes,
             used: disk.used_bytes,
@@ -196,7 +204,10 @@ impl Facts {
             routing.targets.get(&member.id).is_some_and(|target| {
                 let is_missed = member.state == PublicState::LastServing
                     && self.absent_members.contains_key(&target.chain);
-                is_missed || self.away.contains_key(&target.node) || self.has_bad_disk(target)
+                is_missed
+                    || self.away.contains_key(&target.node)
+                    || self.has_bad_disk(target)
+                    || self.verdicts.is_broken(routing, target.id)
             })
         });
         troubled.map(|member| member.id)
@@ -292,6 +303,7 @@ impl Timers {
             away: self.away.update(now, failed.map(|node| node.id)),
             deleted: leases.deleted(cluster),
             held_back: leases.held_back(now),
+            verdicts: leases.verdicts.clone(),
             ..Facts::default()
         };
         facts.absent_members = absent_members(routing, leases);
@@ -333,7 +345,7 @@ impl Timers {
         facts.reports = self.reports.servers(now, &cluster.routing);
         facts.details = self.reports.details(&cluster.routing);
         facts.filesets = self.reports.filesets(now);
-        facts.unreachable = self.reports.unreachable(now, &cluster.routing);
+        facts.waits = self.reports.waits(now);
         let is_upgrading =
             cluster.level < release::level() || facts.other_releases(cluster).next().is_some();
         facts.upgrading = self

@@ -5,6 +5,7 @@
 //! is a note.
 
 mod groups;
+mod partial;
 mod reported;
 #[cfg(test)]
 mod tests;
@@ -26,11 +27,12 @@ use types::{
     job::{JobProgress, Scope},
     node::{Node, NodeKind},
     routing::RoutingInfo,
-    target::PublicState,
+    target::{PublicState, Target},
 };
 
 use super::{
     facts::{FULL_PERCENT, Facts, used_percent},
+    lease::Part,
     schedule::{ROOM_PERCENT, is_outage, patience},
 };
 use crate::state::{
@@ -58,6 +60,8 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     let mut chains = judge.chains();
     judge.groups(&mut chains);
     judge.metadata_servers();
+    judge.partial_failures();
+    judge.packet_loss();
     judge.nodes();
     judge.heartbeats();
     judge.disks();
@@ -236,6 +240,7 @@ impl Judge<'_> {
             .filter_map(|id| cluster.routing.targets.get(id));
         let own = own.filter(|it| scope.has(it.node, it.disk));
         match own
+            .clone()
             .filter_map(|target| patience(cluster, facts, target.id))
             .min()
         {
@@ -246,6 +251,9 @@ impl Judge<'_> {
             {
                 ". Its replicas are not made elsewhere, because so many nodes are away".to_owned()
             }
+            Some(_) if !own.clone().any(|target| self.has_spare_disk(target)) => {
+                ". No other node can take its replicas".to_owned()
+            }
             Some(Duration::ZERO) => {
                 ". Its replicas are made elsewhere where that is possible".to_owned()
             }
@@ -254,6 +262,28 @@ impl Judge<'_> {
                 text::duration(rest.as_secs())
             ),
         }
+    }
+
+    /// Whether a disk with free space is on a node that has no other target of this chain or group.
+    fn has_spare_disk(&self, target: &Target) -> bool {
+        let (routing, facts) = (&self.cluster.routing, self.facts);
+        let chain = &routing.chains[&target.chain];
+        let members = chain
+            .group()
+            .into_iter()
+            .flat_map(|group| group.members(routing));
+        let others = members
+            .chain([chain])
+            .flat_map(|it| &it.targets)
+            .filter(|it| it.id != target.id && it.state.holds_everything());
+        let taken: Vec<_> = others.map(|it| routing.targets[&it.id].node).collect();
+        let mut disks = facts.disks.iter();
+        disks.any(|(at, disk)| {
+            !taken.contains(&at.node)
+                && disk.failure.is_none()
+                && used_percent(disk) < FULL_PERCENT
+                && !self.cluster.jobs.is_drained(*at)
+        })
     }
 
     /// Whether a node or disk is drained and has no targets. Then it may be switched off.
@@ -353,27 +383,6 @@ impl Judge<'_> {
                 "check its machine and its log",
             );
         }
-        let cut_off = facts.space.cut_off.iter().filter_map(|id| {
-            let chain = self
-                .cluster
-                .routing
-                .chains
-                .get(&self.cluster.routing.targets.get(id)?.chain)?;
-            let node_of = |id| self.cluster.routing.node_of(id).map(|node| node.id);
-            node_of(chain.last_serving()?).zip(node_of(*id))
-        });
-        let links: BTreeSet<_> = cut_off
-            .filter(|(_, to)| !facts.away.contains_key(to))
-            .collect_tree();
-        for (from, to) in links {
-            let text = format!("node {to} is out of reach of node {from}, which would resync it");
-            self.add(
-                Kind::LinkCut,
-                format!("link {from}-{to}"),
-                text,
-                "check the network between them",
-            );
-        }
         let managers = nodes
             .values()
             .filter(|node| node.kind == NodeKind::Mgmtd)
@@ -417,7 +426,7 @@ impl Judge<'_> {
                 at.node,
                 micros(*own)
             );
-            if !self.is_emptied(scope) {
+            if !self.is_emptied(scope) && !facts.verdicts.parts.contains_key(&Part::Disk(*at)) {
                 self.add(
                     Kind::DiskSlow,
                     format!("disk {scope}"),

@@ -12,6 +12,7 @@
 //! | `claims` | which process is that node |
 //! | `heard` | what all have reported |
 //! | `patience` | when a silent node is declared failed, and when one that returns is taken back |
+//! | `evidence`, `verdicts` | which parts work only halfway, and are set aside |
 //! | `chains`, `last_serving` | which changes of chains follow |
 //!
 //! Invariants (`docs/internals/design/node-leases.md` has the reasons):
@@ -28,9 +29,8 @@
 //!   others turn out to be dead, it belongs to the last serving set. The same holds for a target
 //!   whose node has failed while the others are late: nodes that die together have sent their last
 //!   heartbeats at different times (protocol DU5).
-//! - A target that does not serve counts as Offline if the last serving target reports that it
-//!   cannot reach it: it would block the writes of its chain, and nothing depends on it. A serving
-//!   target that cannot be reached is asked to step down (`out_of_reach`).
+//! - A target that is set aside counts as Offline if it does not serve, because nothing depends on
+//!   it. A serving one is only asked to step down, because clients may still read from it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,23 +51,31 @@ use types::{
     version::RoutingVersion,
 };
 
-pub(crate) use self::heard::{Heard, LeaseTimes};
 use self::{
     chains::{ChainPlan, ChainTimers},
     claims::Processes,
+    evidence::Observations,
     node::NodeLease,
     patience::Patience,
 };
 use crate::state::{cluster::Cluster, command::Observation};
 
+pub(crate) use self::{
+    evidence::{Evidence, Part},
+    heard::{Heard, LeaseTimes},
+    verdicts::{Verdict, Verdicts},
+};
+
 mod chains;
 mod claims;
+mod evidence;
 mod heard;
 mod last_serving;
 mod node;
 mod patience;
 #[cfg(test)]
 mod tests;
+mod verdicts;
 
 pub(crate) use patience::ROUND_INTERVAL;
 
@@ -84,8 +92,11 @@ pub(crate) struct LeaseTable {
     /// delay their failure.
     claimed: BTreeSet<NodeId>,
     processes: BTreeMap<NodeId, Processes>,
-    /// The nodes that report a successor that they cannot reach.
-    complaining: BTreeSet<NodeId>,
+    observations: Observations,
+    /// When `judge` has last looked at them.
+    judged: Option<Instant>,
+    /// The targets of each node that are to step down, because they are set aside.
+    steps: BTreeMap<NodeId, Vec<StepDown>>,
     /// The nodes that are away, and without which a chain cannot continue.
     needed: BTreeSet<NodeId>,
     /// Every alive storage node has reported to this leader, or was declared failed. Until then,
@@ -180,7 +191,9 @@ impl LeaseTable {
             deciding: BTreeSet::new(),
             claimed: BTreeSet::new(),
             processes: BTreeMap::new(),
-            complaining: BTreeSet::new(),
+            observations: Observations::default(),
+            judged: None,
+            steps: BTreeMap::new(),
             needed: BTreeSet::new(),
             has_settled: false,
             awaits_heartbeat: false,
@@ -225,6 +238,16 @@ impl LeaseTable {
         self.processes.entry(id).or_default().note(heartbeat.boot);
         let deciding = self.deciding.contains(&id);
         let mut news = self.awaits_heartbeat || !self.heard.has_heard(id);
+        self.observations
+            .note(now, heartbeat, &self.heard, &cluster.routing);
+        if self
+            .heard
+            .nodes
+            .get(&id)
+            .is_some_and(|it| it.boot != heartbeat.boot)
+        {
+            Arc::make_mut(&mut self.heard.verdicts).forget(id);
+        }
         let node = self.heard.nodes.entry(id);
         let node = node.or_insert_with(|| NodeLease::new(heartbeat.boot, now, deciding));
         // A node that missed the reply sends the heartbeat again with the same number. It gets the
@@ -243,11 +266,6 @@ impl LeaseTable {
                     (node.lapsed, node.back_at, node.since, news) = (false, None, now, true);
                 }
             }
-            if node.cut_off.is_empty() {
-                self.complaining.remove(&id)
-            } else {
-                self.complaining.insert(id)
-            };
         }
         self.counts.heartbeats += 1;
         self.counts.news += u64::from(news);
@@ -332,6 +350,7 @@ impl LeaseTable {
         plan.again_at(until);
         (plan.observation.opened, plan.observation.chains) = (chains.opened, chains.changed);
         (self.awaits_heartbeat, self.needed) = (chains.awaits_heartbeat, chains.needed);
+        self.steps = chains.steps;
         self.unchanged = plan.observation.is_empty().then_some(Unchanged {
             news: round.counts.news,
             version,
@@ -353,13 +372,42 @@ impl LeaseTable {
                 .all(|node| self.heard.has_heard(node.id))
     }
 
-    /// Returns the serving targets on `node` that their predecessor cannot reach. The writes of
-    /// their chains wait for them.
-    pub(crate) fn out_of_reach(&self, node: NodeId, routing: &RoutingInfo) -> Vec<StepDown> {
-        let steps = self.complaining.iter();
-        steps
-            .flat_map(|by| self.heard.out_of_reach(*by, node, routing))
-            .collect()
+    /// Returns the serving targets on `node` that are set aside.
+    pub(crate) fn stepping_down(
+        &self,
+        node: NodeId,
+        routing: &RoutingInfo,
+    ) -> impl Iterator<Item = StepDown> {
+        let version = |id| {
+            Some(
+                routing
+                    .chains
+                    .get(&routing.targets.get(&id)?.chain)?
+                    .version,
+            )
+        };
+        let steps = self.steps.get(&node).into_iter().flatten().copied();
+        steps.filter(move |step| version(step.target) == Some(step.chain_version))
+    }
+
+    /// Updates the verdicts. See `JobSettings::set_aside_ms` for `probation`.
+    pub(crate) fn judge(&mut self, now: Instant, routing: &RoutingInfo, probation: Duration) {
+        if self
+            .judged
+            .is_some_and(|last| now < last + ROUND_INTERVAL / 2)
+        {
+            return;
+        }
+        self.judged = Some(now);
+        let mut verdicts = Verdicts::clone(&self.heard.verdicts);
+        verdicts.update(now, self.observations.evidence(now, &self.heard, routing));
+        if self.patience.doubts(now) {
+            self.observations.excuse(now);
+        } else {
+            verdicts.set_aside(now, probation, &self.heard, routing);
+        }
+        self.counts.news += u64::from(verdicts.summary().ne(self.heard.verdicts.summary()));
+        self.heard.verdicts = Arc::new(verdicts);
     }
 
     /// When a node must be declared failed. `None` if it is already.
@@ -381,7 +429,6 @@ impl LeaseTable {
 
     fn declare_failed(&mut self, node: NodeId) {
         self.deciding.insert(node);
-        self.complaining.remove(&node);
         self.counts.news += 1;
         if let Some(lease) = self.heard.nodes.get_mut(&node) {
             lease.lapse();

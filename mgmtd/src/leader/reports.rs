@@ -12,16 +12,15 @@ use types::{
     node::{NodeKind, NodeStatus},
     report::{FILESETS_MAX, Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
     routing::RoutingInfo,
+    rpc::mgmtd::Waits,
     setting::Effect,
-    timeouts::{REPORT_INTERVAL, SESSION_RENEWAL, exceeds},
+    timeouts::{REPORT_INTERVAL, exceeds},
 };
 
-/// A report of a server counts for this long. Servers send one every 2 s.
-const SERVER_EXPIRY: Duration = Duration::from_secs(7);
-const _: () = assert!(exceeds(SERVER_EXPIRY, &[REPORT_INTERVAL, REPORT_INTERVAL]));
-/// A report of a client counts for this long. Clients send one every 10 s.
-const CLIENT_EXPIRY: Duration = Duration::from_secs(25);
-const _: () = assert!(exceeds(CLIENT_EXPIRY, &[SESSION_RENEWAL, SESSION_RENEWAL]));
+/// A report of a server or client counts for this long.
+const EXPIRY: Duration = Duration::from_secs(7);
+const _: () = assert!(exceeds(EXPIRY, &[REPORT_INTERVAL, REPORT_INTERVAL]));
+
 /// A report about the filesets counts for this long. A metadata server sends one at least once a
 /// minute.
 const FILESETS_EXPIRY: Duration = Duration::from_secs(180);
@@ -45,8 +44,8 @@ pub(crate) struct Reports {
     servers: BTreeMap<NodeId, (Instant, Arc<ServerReport>)>,
     /// All metadata servers find the same ones, so only the last report counts.
     filesets: Option<(Instant, Arc<[FilesetInfo]>)>,
-    /// The description of each client, and the servers that it cannot reach.
-    clients: BTreeMap<ClientId, (Instant, String, Vec<NodeId>)>,
+    /// The description of each client, and what it waits for.
+    clients: BTreeMap<ClientId, (Instant, String, Waits)>,
 }
 
 /// Makes a text of another machine fit for a terminal.
@@ -154,7 +153,7 @@ impl Reports {
             details.awaiting_restart.clear();
             details.quotas.clear();
             details.failing_work.clear();
-            details.panic_count = 0;
+            (details.panic_count, details.retransmitted) = (0, 0);
             details
                 .disks
                 .iter_mut()
@@ -192,26 +191,30 @@ impl Reports {
             .unwrap_or_default()
     }
 
-    /// Takes the servers that a client cannot reach.
-    pub(crate) fn take_unreachable(
+    /// Takes what a client waits for.
+    pub(crate) fn take_waits(
         &mut self,
         now: Instant,
         client: ClientId,
         mut description: String,
-        mut nodes: Vec<NodeId>,
+        mut waits: Waits,
     ) {
         self.clients.remove(&client);
-        if !nodes.is_empty() && self.clients.len() < CLIENTS_MAX {
-            clean(&mut description);
-            cut(&mut nodes, CLIENTS_MAX);
-            self.clients.insert(client, (now, description, nodes));
+        if waits != Waits::default() && self.clients.len() < CLIENTS_MAX {
+            waits
+                .stuck
+                .iter_mut()
+                .chain([&mut description])
+                .for_each(clean);
+            cut(&mut waits.unreachable, CLIENTS_MAX);
+            self.clients.insert(client, (now, description, waits));
         }
     }
 
     /// The reports of the servers that are alive.
     pub(crate) fn servers(&mut self, now: Instant, routing: &RoutingInfo) -> ServerReports {
         self.servers
-            .retain(|id, (at, _)| now < *at + SERVER_EXPIRY && routing.nodes.contains_key(id));
+            .retain(|id, (at, _)| now < *at + EXPIRY && routing.nodes.contains_key(id));
         let alive = self
             .servers
             .iter()
@@ -221,18 +224,13 @@ impl Reports {
             .collect()
     }
 
-    /// The descriptions of clients, each with a server that is alive and that it cannot reach.
-    pub(crate) fn unreachable(
-        &mut self,
-        now: Instant,
-        routing: &RoutingInfo,
-    ) -> Vec<(String, NodeId)> {
-        self.clients.retain(|_, (at, ..)| now < *at + CLIENT_EXPIRY);
-        let links = self.clients.values().flat_map(|(_, client, nodes)| {
-            let alive = nodes.iter().filter(|id| is_alive(routing, **id));
-            alive.map(|id| (client.clone(), *id))
-        });
-        links.collect()
+    /// The descriptions of clients, each with what it waits for.
+    pub(crate) fn waits(&mut self, now: Instant) -> Vec<(String, Waits)> {
+        self.clients.retain(|_, (at, ..)| now < *at + EXPIRY);
+        self.clients
+            .values()
+            .map(|(_, client, waits)| (client.clone(), waits.clone()))
+            .collect()
     }
 }
 

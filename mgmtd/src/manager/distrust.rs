@@ -141,7 +141,6 @@ fn confine(heartbeat: &mut Heartbeat, routing: &RoutingInfo) {
     };
     keep(&mut heartbeat.targets, |report| report.target, is_own);
     keep(&mut heartbeat.resyncs, |report| report.target, shares_chain);
-    keep(&mut heartbeat.cut_off, |target| *target, shares_chain);
     for disk in &mut heartbeat.disks {
         disk.capacity_bytes = disk.capacity_bytes.min(DISK_BYTES_MAX);
         // Otherwise one node could use up the free space of all others, and clients would refuse to

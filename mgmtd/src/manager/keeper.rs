@@ -85,6 +85,8 @@ pub(crate) async fn keep(
 async fn plan(env: &Env, manager: &Manager) -> Result<Plan, Status> {
     let (term, cluster, mut round) = manager.lead_if_current(|memory, cluster, now| {
         memory.leases.note_round(now);
+        let probation = Duration::from_millis(manager.job_settings.lock().set_aside_ms.into());
+        memory.leases.judge(now, &cluster.routing, probation);
         (
             memory.term,
             cluster.clone(),

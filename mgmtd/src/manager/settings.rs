@@ -6,7 +6,10 @@ use types::{
     node::NodeStatus,
     release::{self, RELEASE},
     report::ServerReport,
-    rpc::{Rpc, mgmtd::ChangeSetting},
+    rpc::{
+        Rpc,
+        mgmtd::{ChangeSetting, Waits},
+    },
     setting::{Setting, SettingValues},
     status::{Status, StatusCode},
 };
@@ -41,11 +44,11 @@ impl Manager {
     }
 
     /// Takes the servers that a client cannot reach.
-    pub(crate) fn report_unreachable(
+    pub(crate) fn report_waits(
         &self,
         client: ClientId,
         owner: Option<&str>,
-        nodes: Vec<NodeId>,
+        waits: Waits,
     ) -> Result<(), Status> {
         let (timers, description) = self.lead(|memory, _, _| {
             (
@@ -54,7 +57,7 @@ impl Manager {
             )
         })?;
         let reports = &mut timers.lock().reports;
-        reports.take_unreachable(self.env.now(), client, description?, nodes);
+        reports.take_waits(self.env.now(), client, description?, waits);
         Ok(())
     }
 

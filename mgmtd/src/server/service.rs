@@ -21,7 +21,7 @@ use types::{
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
             RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
-            RemoveTarget, RenewKey, ReportUnreachable, ReportUsage, RotateChain, SendDetails,
+            RemoveTarget, RenewKey, ReportUsage, ReportWaits, RotateChain, SendDetails,
             SendFilesets, SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant,
             SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
         },
@@ -151,9 +151,9 @@ fn report_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
             check_node(incoming.identified.as_deref(), report.node, report.kind)?;
             manager.report(report)
         })
-        .on::<ReportUnreachable, _>(async |manager, (client, nodes), incoming| {
+        .on::<ReportWaits, _>(async |manager, (client, waits), incoming| {
             incoming.check_client(client)?;
-            manager.report_unreachable(client, owner(&incoming), nodes)
+            manager.report_waits(client, owner(&incoming), waits)
         })
         .on::<ListSettings, _>(async |manager, (), _| manager.list_settings())
 }

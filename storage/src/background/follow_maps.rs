@@ -13,7 +13,7 @@ use super::{lifecycle, rebuild, repair, resync};
 use crate::{
     disk::Disk,
     node::{Node, ROUTINE_PERIOD},
-    serve::{confirm, reach},
+    serve::confirm,
     target::{Target, View},
 };
 
@@ -23,10 +23,9 @@ const WATCH_PATIENCE: Duration = Duration::from_millis(200);
 const FETCH_LIMIT: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Follows the map until shutdown. Each target of this node gets four tasks: one follows its
-    /// public state, one resyncs its successor, one confirms versions with the head, and one checks
-    /// that the successor can be reached. A member of a group has another one that decodes the
-    /// shards that it lacks.
+    /// Follows the map until shutdown. Each target of this node gets three tasks: one follows its
+    /// public state, one resyncs its successor, and one confirms versions with the head. A member of
+    /// a group has another one that decodes the shards that it lacks.
     pub(crate) async fn follow_maps(self: Arc<Self>, mut end: ShutdownSignal) {
         if let Some(damages) = self.damages.lock().take() {
             let run = repair::run(self.clone(), damages, end.clone());
@@ -169,8 +168,7 @@ impl Node {
             self.spawn_for(&target, "resync", fill);
             let confirm = confirm::run(self.clone(), target.clone(), end.clone());
             self.spawn_for(&target, "confirm", confirm);
-            let watch = reach::watch(self.clone(), target.clone(), end.clone());
-            self.spawn_for(&target, "reach", watch);
+
             if let Some(group) = chain.group() {
                 let rebuild = rebuild::run(self.clone(), target.clone(), group, end.clone());
                 self.spawn_for(&target, "rebuild", rebuild);

@@ -21,7 +21,7 @@ use types::{
 };
 
 use super::{deletion, leaving};
-use crate::{metrics, node::Node, serve::reach, target::Target};
+use crate::{metrics, node::Node, target::Target};
 
 /// How long one manager may take to answer.
 const ATTEMPT: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ pub(crate) struct Heartbeats {
     reports: BTreeMap<TargetId, TargetReport>,
     /// The targets whose last report was in no answered heartbeat.
     unconfirmed: BTreeSet<TargetId>,
-    /// The targets that drive a resync, or cannot reach a successor.
+    /// The targets that drive a resync.
     busy: BTreeSet<TargetId>,
     /// The disks that had failed at the last heartbeat.
     failed_disks: BTreeSet<DiskIndex>,
@@ -170,10 +170,9 @@ impl Heartbeats {
         heartbeat.changes_since = self.answered;
     }
 
-    /// Adds the progress of the resyncs that this node drives, and the successors that it cannot
-    /// reach.
+    /// Adds the progress of the resyncs that this node drives.
     fn add_resyncs(&mut self, heartbeat: &mut Heartbeat) {
-        let (node, mut resyncs, mut cut_off) = (&*self.node, Vec::new(), Vec::new());
+        let (node, mut resyncs) = (&*self.node, Vec::new());
         let now = node.env.now();
         self.busy.retain(|id| {
             let Some(target) = node.target(*id) else {
@@ -181,19 +180,18 @@ impl Heartbeats {
             };
             let mut copies = [&target.resync, &target.rebuild].into_iter();
             let report = copies.find_map(|it| it.lock().as_mut().map(|it| it.report(now)));
-            let is_busy = report.is_some() || !target.reach.lock().lost().is_empty();
+            let is_busy = report.is_some();
             resyncs.extend(report);
-            cut_off.extend(reach::cut_off(&target));
             is_busy
         });
         let left = resyncs.iter().map(|r| r.total_bytes - r.done_bytes).sum();
         metrics::resync_left(left, resyncs.iter().map(|r| r.left_chunks).sum());
-        (heartbeat.resyncs, heartbeat.cut_off) = (resyncs, cut_off);
+        heartbeat.resyncs = resyncs;
     }
 
     fn take_reply(&mut self, heartbeat: &Heartbeat, reply: HeartbeatReply, sent: Instant) {
         let node = &*self.node;
-        self.mgmtd.learn_secret(&reply);
+        self.mgmtd.learn_from(&reply);
         node.lease
             .renew(sent, Duration::from_millis(reply.lease_ms));
         node.readiness.ready("mgmtd");

@@ -196,7 +196,11 @@ async fn reopen(
     if let Some(until) = pause {
         node.env.sleep_until(until).await;
     }
-    let _alone = target.open_lock.write().await;
+    let _alone = if node.env.makes_mistake(Mistake::ReopenEarly) {
+        None
+    } else {
+        Some(target.open_lock.write().await)
+    };
     // The target is resynced before it serves, or all others are resynced from it.
     target.unconfirmed.clear();
     if public != PublicState::LastServing {

@@ -15,7 +15,6 @@
 //! | `walk` | the position of the resync, and when it may continue there after the chain changed |
 //! | `receive` | the syncing target's side |
 //! | `crate::pace` | the speed: clients come first |
-//! | `crate::serve::reach` | a successor that does not answer has to leave |
 //! | `target::progress` | what operators see |
 //!
 //! A chunk that cannot be read here is skipped. Reading it has queued its repair from another
@@ -45,10 +44,10 @@ use types::{
         },
     },
     status::{Status, StatusCode},
-    target::PublicState,
+    target::{LocalState, PublicState},
+    timeouts::UPDATE_ATTEMPT_LIMIT,
 };
 
-pub(crate) use self::receive::{adopt_channels, digest, finish_sync, list_chunks};
 use self::walk::{Walk, is_about_one_chunk};
 use crate::{
     metrics,
@@ -58,12 +57,14 @@ use crate::{
         sync::{Digesting, FIRST_CHUNK, Page, compare, next_page},
         version::size_class,
     },
-    serve::{change, confirm, reach},
+    serve::{change, confirm},
     target::{
         Target, View,
         progress::{Amount, Progress},
     },
 };
+
+pub(crate) use self::receive::{adopt_channels, digest, finish_sync, list_chunks};
 
 /// Chunks in a page.
 const PAGE: usize = 1024;
@@ -122,7 +123,8 @@ pub(crate) async fn fill_successors(node: Arc<Node>, target: Arc<Target>, mut en
 /// The target that this one has to resync now.
 fn to_fill(target: &Target, view: &View) -> Option<TargetId> {
     let successor = view.chain.successor(target.id);
-    let successor = successor.filter(|_| reach::fills(target, view))?;
+    let is_last = view.chain.last_serving() == Some(target.id);
+    let successor = successor.filter(|_| is_last && view.local == LocalState::UpToDate)?;
     (successor.state == PublicState::Syncing).then_some(successor.id)
 }
 
@@ -140,7 +142,7 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
                 successor,
                 "the successor has missed no write"
             );
-            return target.reach.lock().filled(walk.successor);
+            return;
         }
     }
     if node.may_log() {
@@ -176,7 +178,6 @@ async fn fill(node: &Node, target: &Target, walk: &mut Walk) {
             }
         }
     }
-    target.reach.lock().filled(walk.successor);
     let counts = target.resync.lock().as_ref().map(Progress::counts);
     let (compared, sent) = counts.unwrap_or_default();
     if node.may_log() {
@@ -405,7 +406,7 @@ async fn send_chunk(
     walk: &Walk,
     chunk: ChunkId,
 ) -> Result<u64, Status> {
-    let deadline = node.env.now() + STEP_LIMIT;
+    let deadline = node.env.now() + UPDATE_ATTEMPT_LIMIT;
     let _locked = target.lock_chunk(&node.env, chunk, deadline).await?;
     let serving = |standing: &Standing<'_>| standing.check_serving(walk.version);
     node.check(target, &target.view(), serving)?;

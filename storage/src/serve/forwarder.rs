@@ -23,7 +23,6 @@ use types::{
     version::ChunkVersion,
 };
 
-use super::reach;
 use crate::{
     forwards::Outgoing,
     metrics,
@@ -35,9 +34,6 @@ use crate::{
     target::{Target, View},
 };
 
-/// How long one attempt may take, so that a successor that hangs is asked again under the newest
-/// map.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -88,16 +84,6 @@ impl<'a> Forwarder<'a> {
 
     /// Forwards the version. See `Forward::next` for `is_pending_here`.
     pub(crate) async fn run(&mut self, is_pending_here: bool) -> Forwarded {
-        let (node, target) = (self.node, self.target);
-        // Counts over all attempts: when the system refuses the connection, each attempt ends at
-        // once.
-        tokio::select! {
-            forwarded = self.run_attempts(is_pending_here) => forwarded,
-            never = reach::doubt(node, target) => match never {},
-        }
-    }
-
-    async fn run_attempts(&mut self, is_pending_here: bool) -> Forwarded {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let view = self.target.view();
@@ -108,7 +94,6 @@ impl<'a> Forwarder<'a> {
                 Next::Send { to, whole } => (to, whole),
                 Next::End(forwarded) => return forwarded,
             };
-            let begun = self.node.env.now();
             let attempt = self.attempt(&view, to, whole).await;
             let failure = match &attempt {
                 Attempt::Failed(status) | Attempt::NotSent(status) => Some(status.clone()),
@@ -117,12 +102,7 @@ impl<'a> Forwarder<'a> {
             if let Some(status) = &failure {
                 metrics::forward_failed(status.code);
                 tracing::debug!(chunk = %self.new.chunk, %status, "not forwarded yet");
-                if to.state == PublicState::Syncing
-                    && status.code == StatusCode::DeadlineExceeded
-                    && self.node.env.now() >= begun + ATTEMPT_LIMIT
-                {
-                    reach::give_up(self.node, self.target, to.id, status);
-                }
+
                 if self.node.env.makes_mistake(Mistake::AcknowledgeEarly) && is_pending_here {
                     return Forwarded::Tail;
                 }
@@ -204,10 +184,7 @@ impl<'a> Forwarder<'a> {
             checksum,
             tag: new.tag,
         };
-        let (caller, until) = (
-            self.node.caller(),
-            self.deadline.min(self.node.env.now() + ATTEMPT_LIMIT),
-        );
+        let (caller, until) = (self.node.caller(), self.deadline);
         Ok((
             node,
             Outgoing {

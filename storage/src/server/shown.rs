@@ -3,18 +3,19 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use common::{env::Instant, sync::Mutex, text::some_of};
+use discovery::Prober;
 use tokio::sync::watch;
 use types::{
     report::{Measurements, ServerDetails},
     target::{LocalState, PublicState},
 };
 
-use crate::{background::links::Links, config::StorageConfig, node::Node};
+use crate::{config::StorageConfig, node::Node};
 
 /// Makes the measurements of each report.
 pub(super) struct Meter {
     node: Arc<Node>,
-    links: Arc<Links>,
+    prober: Prober,
     last: Mutex<Instant>,
     /// The directories that were listed at the start.
     first: Vec<PathBuf>,
@@ -24,14 +25,14 @@ pub(super) struct Meter {
 impl Meter {
     pub(super) fn new(
         node: Arc<Node>,
-        links: Arc<Links>,
+        prober: Prober,
         present: watch::Receiver<StorageConfig>,
     ) -> Self {
         let first = present.borrow().disk_dirs();
         Self {
             last: Mutex::new(node.env.now()),
             node,
-            links,
+            prober,
             first,
             present,
         }
@@ -47,7 +48,7 @@ impl Meter {
         }
         let refusing = disks.iter().filter(|disk| disk.is_refusing());
         Measurements {
-            round_trips: self.links.round_trips(),
+            round_trips: self.prober.round_trips(),
             damaged: node
                 .unrepaired
                 .lock()

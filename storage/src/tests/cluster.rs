@@ -254,12 +254,6 @@ impl Cluster {
             .cut(&format!("node-{from}"), &format!("node-{to}"));
     }
 
-    /// Refuses at once everything that one node sends to the other from now on.
-    pub(crate) fn refuse(&self, from: u64, to: u64) {
-        self.network
-            .refuse(&format!("node-{from}"), &format!("node-{to}"));
-    }
-
     /// Ends all cuts.
     pub(crate) fn join(&self) {
         self.network.join();

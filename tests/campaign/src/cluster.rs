@@ -319,7 +319,8 @@ fn config_of(host: Host, data: &Path) -> String {
     );
     match host {
         Host::Manager(_) => {
-            text.push_str("[members]\n");
+            // The campaign waits until each part is back, however often it has failed.
+            text.push_str("[jobs]\nset_aside_ms = 100\n[members]\n");
             for manager in Host::managers() {
                 text.push_str(&format!("{} = {:?}\n", manager.node(), manager.address()));
             }

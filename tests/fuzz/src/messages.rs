@@ -79,7 +79,7 @@ messages! {
     manager::SetPreferred, manager::RotateChain, manager::ForceLastServing, manager::ListLosses,
     manager::AddManager, manager::RemoveManager, manager::TakeVersion,
     manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview,
-    manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportUnreachable,
+    manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportWaits,
     meta::SetConversion, meta::GetConversion, manager::CreateGroups, storage::ListShards, mover::Encode,
     storage::GetDiskUse;
     Caller, Status, ReplyFields,

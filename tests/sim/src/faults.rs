@@ -9,12 +9,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use common::env::Instant;
 use engine::device::faulty::Faults as DiskFaults;
-use net::{Gone, LinkFaults};
+use net::{Gone, LinkFaults, LinkLimits};
 use types::{id::ChainId, target::PublicState::Serving, version::ChainVersion};
 
 use self::disks::Trouble;
 use crate::{
-    host::{End, Host},
+    host::{End, Host, Stall},
     load, manager,
     scenario::Load,
     world::World,
@@ -34,7 +34,19 @@ enum Repair {
     Disk(usize, Trouble),
     Manager(usize),
     Links,
+    /// A stall of a disk ends by itself.
+    Stall,
     Metadata(usize),
+}
+
+/// What a link does to messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cut {
+    Silent,
+    Refused,
+    Calls,
+    LargePackets,
+    Slow,
 }
 
 /// The faults of one run.
@@ -84,7 +96,10 @@ impl Faults {
         world.context.log.add(format_args!("all faults end"));
         world.context.network.set_faults(LinkFaults::default());
         world.context.network.join();
-        for (_, repair) in std::mem::take(&mut self.due) {
+        for (at, repair) in std::mem::take(&mut self.due) {
+            if matches!(repair, Repair::Stall) {
+                world.context.env.sleep_until(at).await;
+            }
             if matches!(repair, Repair::Disk(..)) {
                 self.repair(world, &repair).await?;
             }
@@ -169,6 +184,7 @@ impl Faults {
                     world.metadata[index].start().await?;
                 }
             }
+            Repair::Stall => {}
             Repair::Links => {
                 world.context.log.add(format_args!("links are repaired"));
                 world.context.network.join();
@@ -201,7 +217,7 @@ impl Faults {
             }
             return Ok(());
         }
-        match world.context.env.random_below(16) {
+        match world.context.env.random_below(17) {
             0..6 => {
                 let index = pick(world, world.hosts.len());
                 if pick(world, 4) == 0 {
@@ -229,6 +245,7 @@ impl Faults {
             10 | 11 => self.cut(world),
             12 => self.replace_disk(world).await?,
             13 if self.due.is_empty() => lost_writes::inject(world).await?,
+            16 => self.stall_disk(world),
             _ => self.trouble_disk(world),
         }
         Ok(())
@@ -253,6 +270,26 @@ impl Faults {
             "metadata server {index} ends: {how:?}, {gone:?}"
         ));
         self.due.push((self.away(world), Repair::Metadata(index)));
+    }
+
+    /// Often for so long that the disk is set aside.
+    fn stall_disk(&mut self, world: &World) {
+        let (index, until) = (
+            pick(world, world.hosts.len()),
+            self.away(world) + AWAY_MAX / 2,
+        );
+        let stall = Stall {
+            until,
+            is_single: pick(world, 2) == 0,
+        };
+        if world.hosts[index].is_running() {
+            world
+                .context
+                .log
+                .add(format_args!("disk {} stalls", index + 1));
+            *world.hosts[index].stall.lock() = Some(stall);
+            self.due.push((until, Repair::Stall));
+        }
     }
 
     fn trouble_disk(&mut self, world: &World) {
@@ -312,7 +349,7 @@ impl Faults {
         let others_away = self
             .due
             .iter()
-            .any(|(_, repair)| matches!(repair, Repair::Host(_) | Repair::Links));
+            .any(|(_, repair)| matches!(repair, Repair::Host(_) | Repair::Links | Repair::Stall));
         let all_ready = world.hosts.iter().all(|host| host.obstacle().is_none());
         if !replaceable || others_away || !all_ready {
             return Ok(());
@@ -387,14 +424,23 @@ impl Faults {
         let names = world.names();
         let one = &names[pick(world, names.len())];
         let way = world.context.env.random_below(4);
-        let refused = world.context.env.random_below(2) == 0;
-        let network = &world.context.network;
-        let cut = |from: &str, to: &str| {
-            if refused {
-                network.refuse(from, to)
-            } else {
-                network.cut(from, to)
-            }
+        let how = [
+            Cut::Silent,
+            Cut::Refused,
+            Cut::Calls,
+            Cut::LargePackets,
+            Cut::Slow,
+        ][pick(world, 5)];
+        let (network, now) = (&world.context.network, world.context.env.now());
+        let limits = LinkLimits {
+            bytes_per_second: (how == Cut::Slow).then_some(32 << 10),
+            packet_bytes_max: (how == Cut::LargePackets).then_some(1400),
+        };
+        let cut = |from: &str, to: &str| match how {
+            Cut::Silent => network.cut(from, to),
+            Cut::Refused => network.refuse(from, to),
+            Cut::Calls => network.block_calls(from, to),
+            Cut::LargePackets | Cut::Slow => network.limit(from, to, limits, now),
         };
         for other in &names {
             let chosen = world.context.env.random_below(names.len() as u64) == 0;
@@ -402,7 +448,7 @@ impl Faults {
                 continue;
             }
             world.context.log.add(format_args!(
-                "cut between {one} and {other}, way {way}, refused: {refused}"
+                "cut between {one} and {other}, way {way}, {how:?}"
             ));
             if way != 1 {
                 cut(one, other);

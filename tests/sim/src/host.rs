@@ -5,9 +5,11 @@
 
 mod slow_device;
 
+pub(crate) use self::slow_device::Stall;
+
 use std::{sync::Arc, time::Duration};
 
-use common::{buf::BufPool, env::Env, shutdown::Shutdown};
+use common::{buf::BufPool, env::Env, shutdown::Shutdown, sync::Mutex};
 use engine::{
     Engine, EngineConfig, ScrubBudget,
     device::{
@@ -49,6 +51,7 @@ pub(crate) struct Host {
     disk: DiskId,
     disks: Vec<(MemDevice, MemStore)>,
     disk_latency_max: Duration,
+    pub(crate) stall: Arc<Mutex<Option<Stall>>>,
     capacity_bytes: u64,
     tags: Vec<String>,
     /// The disk has not been opened yet.
@@ -86,6 +89,7 @@ impl Host {
                 .into_iter()
                 .collect(),
             is_empty: true,
+            stall: Arc::default(),
             running: None,
             is_gone: false,
             context,
@@ -195,7 +199,13 @@ impl Host {
             ..EngineConfig::default()
         };
         let (env, power) = (&self.context.env, self.power.clone());
-        let device = SlowDevice::new(env, disk.0.clone(), power, self.disk_latency_max);
+        let device = SlowDevice::new(
+            env,
+            disk.0.clone(),
+            power,
+            self.disk_latency_max,
+            self.stall.clone(),
+        );
         let device = FaultyDevice::new(Arc::new(device));
         let opened = Engine::open_on(
             env,
@@ -240,6 +250,7 @@ impl Host {
         running.shutdown.trigger();
         self.lock.0 += u128::from(how == End::PowerLost);
         self.power.cut();
+        self.stall = Arc::default();
         self.power = PowerSwitch::lasting();
         let env = &self.context.env;
         let power = &self.power;

@@ -126,9 +126,14 @@ pub const CODE_MISTAKES: [Mistake; 3] = [
     Mistake::RebuildFromStaleMember,
 ];
 
-/// Old faults that thousands of seeds can miss. A test of the managers' plans finds the first, and
-/// `directed::moves` the second.
-pub const RARE_MISTAKES: [Mistake; 2] = [Mistake::ResyncOldTarget, Mistake::ReportDeletionEarly];
+/// Mistakes that thousands of seeds can miss. A test of the managers' plans finds the first,
+/// `directed::moves` the second, and `directed::partial` the others.
+pub const RARE_MISTAKES: [Mistake; 4] = [
+    Mistake::ResyncOldTarget,
+    Mistake::ReportDeletionEarly,
+    Mistake::SkipStepDown,
+    Mistake::ReopenEarly,
+];
 
 /// The result of a run.
 #[derive(Clone, Debug)]

@@ -301,9 +301,13 @@ impl Scenario {
                 rebalance_after_ms: 3000,
                 delete_after_ms: 1000,
                 moves_max: 2,
+                set_aside_ms: 100,
             }
         } else {
-            JobSettings::default()
+            JobSettings {
+                set_aside_ms: 300,
+                ..JobSettings::default()
+            }
         }
     }
 

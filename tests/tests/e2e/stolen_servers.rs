@@ -71,7 +71,7 @@ impl Thief {
             targets: Vec::new(),
             routing_version: map.version,
             resyncs: Vec::new(),
-            cut_off: Vec::new(),
+            probes: Vec::new(),
             cluster: map.cluster,
             principals: map.version,
             deleted: Vec::new(),
@@ -145,7 +145,6 @@ fn reports_about_the_targets_of_other_nodes_are_ignored() {
             used_bytes: 0,
             version_sum: 0,
         });
-        heartbeat.cut_off.push(target);
         heartbeat.resyncs.push(ResyncReport {
             target,
             ..ResyncReport::default()
@@ -155,7 +154,7 @@ fn reports_about_the_targets_of_other_nodes_are_ignored() {
     for _ in 0..10 {
         assert_eq!(thief.report(&mut heartbeat), Ok(()));
         let space = thief.ask::<GetSpace>(&()).expect("a server gets it");
-        assert_eq!((space.resyncs, space.cut_off), (vec![], vec![]));
+        assert_eq!((space.resyncs, space.set_aside), (vec![], vec![]));
         wait::pause(Duration::from_millis(100));
     }
     assert_eq!(thief.map().chains, before.chains);

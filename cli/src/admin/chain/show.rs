@@ -34,8 +34,8 @@ struct TargetView {
     state: PublicState,
     /// The last state that the node reported; `None` when it has not reported to this manager.
     local_state: Option<LocalState>,
-    /// The node that would resync the target cannot reach it, so the target must stay offline.
-    cut_off: bool,
+    /// Its disk, node or link works only in part, so the target must stay offline.
+    set_aside: bool,
     /// Set while the target is being resynced, if the node that sends the chunks has reported its
     /// progress.
     resync: Option<ResyncView>,
@@ -144,7 +144,7 @@ fn views(routing: &RoutingInfo, space: &SpaceReply, id: Option<ChainId>) -> Vec<
                     disk: entry.map(|entry| entry.disk),
                     state: target.state,
                     local_state: local.get(&target.id).copied(),
-                    cut_off: space.cut_off.contains(&target.id),
+                    set_aside: space.set_aside.contains(&target.id),
                     resync: resyncs
                         .get(&target.id)
                         .filter(|_| target.state == PublicState::Syncing)
@@ -180,10 +180,8 @@ fn print(chain: &ChainView) {
             target.id,
             word(&target.state)
         ));
-        if target.cut_off {
-            out::say(
-                "    the node that would resync it cannot reach it: check the network between the two nodes",
-            );
+        if target.set_aside {
+            out::say("    it is set aside; `penstock status` says why");
         }
         if let Some(resync) = &target.resync {
             out::say(&format!("    resync {}", resync.line()));
@@ -250,8 +248,8 @@ mod tests {
             concat!(
                 r#"[{"id":1,"version":4,"targets":["#,
                 r#"{"id":11,"node":1,"disk":0,"state":"serving","local_state":"up_to_date","#,
-                r#""cut_off":false,"resync":null},"#,
-                r#"{"id":12,"node":2,"disk":0,"state":"syncing","local_state":null,"cut_off":false,"#,
+                r#""set_aside":false,"resync":null},"#,
+                r#"{"id":12,"node":2,"disk":0,"state":"syncing","local_state":null,"set_aside":false,"#,
                 r#""resync":{"done_chunks":3,"total_chunks":12,"done_bytes":3145728,"#,
                 r#""total_bytes":12582912,"sent_chunks":2,"sent_bytes":2097152,"#,
                 r#""bytes_per_second":1048576,"seconds_left":4000,"left_chunks":0}}]}]"#

@@ -125,6 +125,8 @@ pub(super) struct Attempt<M> {
     /// The map by which the replica was chosen.
     used: RoutingVersion,
     until: Instant,
+    /// When its operation fails.
+    pub(super) deadline: Instant,
     trace: Option<TraceId>,
 }
 
@@ -371,6 +373,7 @@ impl<M: Memory> Machine<M> {
             ticket,
             used: world.map.version,
             until,
+            deadline: call.deadline,
             trace: call.trace,
         })
     }
@@ -486,9 +489,7 @@ impl<M: Memory> Machine<M> {
             .or(into.filter(|into| !into.is_of_program()));
         let call = part.call;
         if status.code == StatusCode::ChecksumMismatch && attempt.purpose != Purpose::Verify {
-            let until = self.calls[call.0]
-                .deadline
-                .min(world.now + self.attempt_limit);
+            let until = attempt.deadline.min(world.now + self.attempt_limit);
             return self.send(Attempt {
                 purpose: Purpose::Verify,
                 until,

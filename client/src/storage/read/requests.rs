@@ -43,6 +43,9 @@ use crate::{
 /// After this time at the latest, a request begins to watch the map and its callers.
 const WATCHED_AFTER: Duration = Duration::from_millis(50);
 
+/// Why there is no reply, and the buffers that have come back without a result.
+type Ended = (Option<Status>, Vec<(usize, RegisteredBuf)>);
+
 type Attempt = machine::Attempt<Destination>;
 
 impl Memory for Destination {
@@ -99,7 +102,8 @@ struct Content {
     destinations: Vec<RegisteredBuf>,
     /// The destinations of all its reads, instead of buffers.
     program: SmallVec<[ProgramBuf; 4]>,
-    until: Instant,
+    /// When the first of its operations fails.
+    deadline: Instant,
     /// Whether the node has to verify the bytes.
     is_verified: bool,
     /// See `RequestFields::frozen`.
@@ -237,18 +241,46 @@ impl Request<'_> {
         }
     }
 
-    /// Sends the request, and hands on its results. Returns why there is no reply, and the buffers
-    /// that have come back without a result.
-    async fn call(&self) -> (Option<Status>, Vec<(usize, RegisteredBuf)>) {
+    /// Sends the request, and hands on its results.
+    async fn call(&self) -> Ended {
+        let (shared, content) = (self.shared, self.content());
+        let bytes = content.reads.iter().map(|read| read.length as usize).sum();
+        let admitted =
+            shared
+                .read_windows
+                .admit(self.node, content.reads[0].chain, bytes, content.deadline);
+        let admitted = match admitted.await {
+            Ok(admitted) => admitted,
+            Err(status) => return (Some(status), (0..).zip(content.destinations).collect()),
+        };
+        let limit = shared.options.read_attempt;
+        let until = if admitted.is_large() {
+            content.deadline
+        } else {
+            content.deadline.min(self.sent + limit)
+        };
+        let ended = tokio::select! {
+            biased;
+            ended = self.send(content, until) => ended,
+            () = admitted.overdue(2 * limit), if admitted.is_large() => {
+                let why = format!("node {} did not answer in time", self.node);
+                (Some(Status::new(StatusCode::DeadlineExceeded, why)), Vec::new())
+            }
+        };
+        admitted.end(ended.0.is_none());
+        ended
+    }
+
+    async fn send(&self, content: Content, until: Instant) -> Ended {
         let (shared, mut caller) = (self.shared, self.shared.caller());
         let Content {
             reads,
             destinations,
             program,
-            until,
             is_verified,
             frozen,
-        } = self.content();
+            ..
+        } = content;
         caller.fields.client_verifies = !is_verified;
         caller.fields.frozen = (frozen != [0; 4]).then(|| Box::new(frozen));
         let (map, count) = (shared.routing.current(), reads.len());
@@ -300,7 +332,12 @@ impl Request<'_> {
             reads: Vec::with_capacity(attempts.len()),
             destinations: Vec::with_capacity(attempts.len()),
             program: SmallVec::new(),
-            until: self.sent + self.shared.options.read_attempt,
+            deadline: attempts
+                .iter()
+                .flatten()
+                .map(|it| it.deadline)
+                .min()
+                .unwrap_or(self.sent),
             is_verified: false,
             frozen: [0; 4],
         };
@@ -309,7 +346,6 @@ impl Request<'_> {
                 destination: BulkIndex(place),
                 ..attempt.item.clone()
             });
-            content.until = content.until.min(attempt.until());
             content.is_verified |= attempt.purpose == Purpose::Verify;
             if let Some(word) = content.frozen.get_mut(usize::from(place / 64)) {
                 *word |= u64::from(attempt.is_frozen) << (place % 64);
@@ -447,6 +483,9 @@ impl Request<'_> {
     }
 
     fn hedge(&self) {
+        if self.shared.read_windows.are_congested() {
+            return;
+        }
         let (shared, attempts) = (self.shared, self.attempts.lock());
         shared.step(shared.env.now(), |machine, world| {
             for attempt in attempts.iter().flatten() {

@@ -183,4 +183,10 @@ pub enum Mistake {
     GiveUpReplicasEarly,
     /// A rebuild ends although too few other members serve to show all stripes (EC8).
     RebuildFromStaleMember,
+
+    // Partial failures.
+    /// A chain goes on without a target that is set aside, before it has stepped down (GR4).
+    SkipStepDown,
+    /// A target is reopened while an earlier update still runs (GR6).
+    ReopenEarly,
 }

@@ -16,6 +16,7 @@
 //! | `greeting/local_socket` | how both sides change to shared memory |
 //! | `greeting/queue_pairs` | how both sides change to RDMA |
 //! | `link` | one connection: the queue of frames to write, who writes them, closing |
+//! | `liveness` | tells a slow connection from a dead one |
 //! | `writer` | writes frames to a socket, many in one system call |
 //! | `reader` | reads frames from a socket, bounded in size and time |
 //! | `client` | connecting, and sending requests |
@@ -51,6 +52,7 @@ mod destinations;
 mod greeting;
 mod handshakes;
 mod link;
+mod liveness;
 mod offer;
 mod reader;
 mod server;
@@ -98,6 +100,8 @@ pub(crate) enum CloseReason {
         budget::PATIENCE.as_millis()
     )]
     HeldUp,
+    #[error("the connection makes no progress")]
+    Dead,
     #[error("it was idle, and the server needed it for another peer")]
     Idle,
     #[error(
@@ -143,6 +147,7 @@ impl CloseReason {
             Self::WriteStalled { .. } => "write_stalled",
             Self::Slow { .. } => "slow",
             Self::HeldUp => "held_up",
+            Self::Dead => "dead",
             Self::Idle => "idle",
             Self::Crowded => "crowded",
             Self::Version { .. } => "version",
@@ -171,6 +176,7 @@ impl CloseReason {
             | Self::WriteStalled { .. }
             | Self::Slow { .. }
             | Self::HeldUp
+            | Self::Dead
             | Self::Idle
             | Self::Crowded
             | Self::NoKey { .. }

@@ -26,10 +26,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use types::{
     access::PublicKey,
     status::{Status, StatusCode},
+    timeouts::{DEAD_INTERVALS, PROGRESS_INTERVAL},
 };
 
 use self::faults::{Cut, Fate, Faults, Leg};
-pub use self::faults::{Gone, LinkFaults};
 use crate::{
     buf::Push,
     config::NetConfig,
@@ -41,6 +41,8 @@ use crate::{
     protection::{Identified, Protection},
     transport::PushPermit,
 };
+
+pub use self::faults::{Gone, LinkFaults, LinkLimits};
 
 /// A network of endpoints in this process, which listen under names. Clones are the same network.
 #[derive(Clone, Default)]
@@ -162,14 +164,30 @@ impl MemNetwork {
         self.cut_as(from, to, Cut::Refused);
     }
 
+    /// Loses the requests of one host to the other, but not its replies, as a firewall does.
+    pub fn block_calls(&self, from: &str, to: &str) {
+        self.cut_as(from, to, Cut::Calls);
+    }
+
     fn cut_as(&self, from: &str, to: &str, how: Cut) {
         let link = (from.to_owned(), to.to_owned());
         self.shared.faults.lock().cut.insert(link, how);
     }
 
-    /// Ends all cuts.
+    /// Limits what one host sends to the other from `now` on.
+    pub fn limit(&self, from: &str, to: &str, limits: LinkLimits, now: Instant) {
+        self.shared
+            .faults
+            .lock()
+            .limits
+            .insert((from.to_owned(), to.to_owned()), (limits, now));
+    }
+
+    /// Ends all cuts and limits.
     pub fn join(&self) {
-        self.shared.faults.lock().cut.clear();
+        let mut faults = self.shared.faults.lock();
+        faults.cut.clear();
+        faults.limits.clear();
     }
 
     /// Removes a host, as a loss of power does: nothing gets from or to it any more, and it does
@@ -326,7 +344,7 @@ impl Drop for SlotGuard {
 #[async_trait]
 impl Connection for MemConnection {
     async fn call(&self, request: Outgoing) -> RawReply {
-        let deadline = request.deadline;
+        let (deadline, is_watched) = (request.deadline, request.is_watched());
         let lengths = request.bulk.destinations.iter().map(|buf| buf.len());
         let program = Vec::from_iter(request.program.into_iter().map(|program| program.buf));
         let lengths: Vec<usize> = lengths.chain(program.iter().map(ProgramBuf::len)).collect();
@@ -346,39 +364,11 @@ impl Connection for MemConnection {
             lengths,
             program,
             in_parts: request.results.is_some(),
+            is_watched,
         };
-        let (sender, mut results) = mpsc::unbounded_channel();
         let exchange = async {
             checked?;
-            let mut again = None;
-            match self.travel(Leg::Request).await {
-                Fate::Arrives => {}
-                Fate::ArrivesTwice => again = Some(self.draw_again()),
-                Fate::Lost => std::future::pending().await,
-                Fate::Reset => return Err(self.gone()),
-            }
-            if again == Some(Duration::ZERO) {
-                self.deliver_without_reply(&message).await?;
-            }
-            let mut replied = self.deliver(&message, slot, sender).await?;
-            let reply = loop {
-                tokio::select! {
-                    biased;
-                    Some(some) = results.recv() => self.forward_results(some, &request.results).await?,
-                    reply = &mut replied => break reply,
-                }
-            };
-            // A request that was refused is not delivered again: callers rely on a refusal being
-            // final.
-            if let (Some(after), Ok(Ok(_))) = (again, &reply) {
-                self.deliver_again(&message, after);
-            }
-            while let Ok(some) = results.try_recv() {
-                self.forward_results(some, &request.results).await?;
-            }
-            self.count_sent(&message, reply.as_ref().ok());
-            self.travel_back().await?;
-            reply.map_err(|_| self.gone())?
+            self.exchange(&message, slot, &request.results).await
         };
         let mut closed = self.closed.clone();
         let result = tokio::select! {
@@ -391,6 +381,7 @@ impl Connection for MemConnection {
                 )),
             },
             () = closed.wait() => Err(self.gone()),
+            dead = self.until_vanished(&message) => Err(dead),
         };
         RawReply {
             result: result.map(Bytes::from),
@@ -424,6 +415,7 @@ struct Message {
     lengths: Vec<usize>,
     program: Vec<ProgramBuf>,
     in_parts: bool,
+    is_watched: bool,
 }
 
 impl MemConnection {
@@ -434,22 +426,71 @@ impl MemConnection {
             .count_sent(&self.name, reply.into_iter().flatten().map(Vec::len).sum());
     }
 
-    /// Waits for the time that a message takes from the server to the caller.
-    async fn travel_back(&self) -> Result<(), Status> {
-        match self.travel(Leg::Reply).await {
-            Fate::Arrives | Fate::ArrivesTwice => Ok(()),
-            Fate::Lost => std::future::pending().await,
-            Fate::Reset => Err(self.gone()),
+    async fn exchange(
+        &self,
+        message: &Message,
+        slot: Slot,
+        parts: &Option<mpsc::Sender<RawResults>>,
+    ) -> Result<Vec<u8>, Status> {
+        let (sender, mut results) = mpsc::unbounded_channel();
+        let payload = message.sources.iter().map(|source| source.len()).sum();
+        let fate = self
+            .travel(message, Leg::Request, message.body.len(), payload)
+            .await?;
+        let again = (fate == Fate::ArrivesTwice).then(|| self.draw_again());
+        if again == Some(Duration::ZERO) {
+            self.deliver_without_reply(message).await?;
         }
+        let mut replied = self.deliver(message, slot, sender).await?;
+        let reply = loop {
+            tokio::select! {
+                biased;
+                Some(some) = results.recv() => self.forward_results(message, some, parts).await?,
+                reply = &mut replied => break reply,
+            }
+        };
+        // A request that was refused is not delivered again: callers rely on a refusal being final.
+        if let (Some(after), Ok(Ok(_))) = (again, &reply) {
+            self.deliver_again(message, after);
+        }
+        while let Ok(some) = results.try_recv() {
+            self.forward_results(message, some, parts).await?;
+        }
+        self.count_sent(message, reply.as_ref().ok());
+        let (body, payload) = match &reply {
+            Ok(Ok(body)) => (body.len(), message.lengths.iter().sum()),
+            _ => (0, 0),
+        };
+        self.travel(message, Leg::Reply, body, payload).await?;
+        reply.map_err(|_| self.gone())?
+    }
+
+    /// Waits as long as a real connection needs to find that nothing arrives (protocol GR1).
+    async fn until_dead(&self, message: &Message) -> Status {
+        if !message.is_watched {
+            std::future::pending::<()>().await;
+        }
+        self.env.sleep(DEAD_INTERVALS * PROGRESS_INTERVAL).await;
+        unreachable(format!(
+            "mem://{}: the connection makes no progress",
+            self.name
+        ))
+    }
+
+    /// Ends a call whose server has lost its power.
+    async fn until_vanished(&self, message: &Message) -> Status {
+        self.stopping.clone().wait().await;
+        self.until_dead(message).await
     }
 
     /// Passes results to the caller before the reply.
     async fn forward_results(
         &self,
+        message: &Message,
         some: RawResults,
         to: &Option<mpsc::Sender<RawResults>>,
     ) -> Result<(), Status> {
-        self.travel_back().await?;
+        self.travel(message, Leg::Reply, some.body.len(), 0).await?;
         let sent = to.as_ref().is_some_and(|to| to.try_send(some).is_ok());
         if sent { Ok(()) } else { Err(self.gone()) }
     }
@@ -535,23 +576,34 @@ impl MemConnection {
         drop(self.env.spawn("mem-again", again));
     }
 
-    /// Waits for the time that a message takes in one direction, and returns whether it arrives.
-    async fn travel(&self, leg: Leg) -> Fate {
+    /// Waits for the time that a message takes in one direction. Fails if it does not arrive.
+    async fn travel(
+        &self,
+        call: &Message,
+        leg: Leg,
+        body: usize,
+        payload: usize,
+    ) -> Result<Fate, Status> {
         let (host, name) = (&*self.network.host, &*self.name);
         let (from, to) = match leg {
             Leg::Request => (host, name),
             Leg::Reply => (name, host),
         };
-        let (fate, delay) = self
-            .network
-            .shared
-            .faults
-            .lock()
-            .draw(&self.env, from, to, leg);
+        let (fate, delay) = {
+            let mut faults = self.network.shared.faults.lock();
+            let (fate, delay) = faults.draw(&self.env, from, to, leg);
+            faults
+                .transmit(self.env.now(), from, to, body, payload)
+                .map_or((Fate::Lost, delay), |time| (fate, delay + time))
+        };
         if !delay.is_zero() {
             self.env.sleep(delay).await;
         }
-        fate
+        match fate {
+            Fate::Arrives | Fate::ArrivesTwice => Ok(fate),
+            Fate::Lost => Err(self.until_dead(call).await),
+            Fate::Reset => Err(self.gone()),
+        }
     }
 
     fn gone(&self) -> Status {

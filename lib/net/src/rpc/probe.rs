@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use common::buf::BufPool;
 use types::{
     access::Roles,
@@ -15,8 +16,11 @@ use super::server::Incoming;
 /// The payload of a request. A server refuses more.
 pub(crate) const BYTES: usize = 1 << 20;
 
+/// The size of a probe: several of the largest packets of Ethernet.
+pub(crate) const ECHO_BYTES: usize = 32 << 10;
+
 macro_rules! methods {
-    ($($(#[$doc:meta])* $name:ident = $number:literal, $response:ty, by $callers:expr;)*) => {$(
+    ($($(#[$doc:meta])* $name:ident = $number:literal, $request:ty => $response:ty, by $callers:expr;)*) => {$(
         $(#[$doc])*
         pub(crate) enum $name {}
 
@@ -25,7 +29,7 @@ macro_rules! methods {
             const METHOD: u16 = $number;
             const NAME: &'static str = concat!("probe.", stringify!($name));
             const CALLERS: Roles = $callers;
-            type Request = ();
+            type Request = $request;
             type Response = $response;
         }
     )*};
@@ -33,11 +37,13 @@ macro_rules! methods {
 
 methods! {
     /// Fills the destination, if there is one.
-    Fill = 100, (), by callers::ADMINS;
+    Fill = 100, () => (), by callers::ADMINS;
     /// Gets the source.
-    Take = 101, (), by callers::ADMINS;
+    Take = 101, () => (), by callers::ADMINS;
     /// Returns the release of the server.
-    Release = 102, String, by callers::ALL;
+    Release = 102, () => String, by callers::ALL;
+    /// Returns its request.
+    Echo = 103, Bytes => Bytes, by callers::ALL;
 }
 
 /// Answers `Fill`.

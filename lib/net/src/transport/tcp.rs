@@ -71,11 +71,22 @@ impl WriteHalf for OwnedWriteHalf {
         Self::writable(self).await
     }
 
+    fn reset(&self) {
+        reset(self.as_ref());
+    }
+
     fn move_here(self: Box<Self>) -> io::Result<TcpStream> {
         let moved = duplicate((*self).as_ref())?;
         // Dropping it would shut the socket down.
         self.forget();
         Ok(moved)
+    }
+}
+
+/// See `WriteHalf::reset`, and `SO_LINGER` in socket(7).
+pub(super) fn reset(stream: &TcpStream) {
+    if let Err(error) = rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO)) {
+        tracing::debug!(%error, "cannot reset a connection");
     }
 }
 

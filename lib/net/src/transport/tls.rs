@@ -376,6 +376,10 @@ impl WriteHalf for TlsWriting {
         self.0.stream.writable().await
     }
 
+    fn reset(&self) {
+        tcp::reset(&self.0.stream);
+    }
+
     fn move_here(self: Box<Self>) -> io::Result<TcpStream> {
         tcp::duplicate(&self.0.stream)
     }

@@ -133,8 +133,8 @@ methods! { Mgmtd:
     /// Raises the level of the cluster to that of this release. Servers cannot go back to an older
     /// release afterwards.
     FinishUpgrade = 43, "mgmtd.finish_upgrade", () => (), by ADMINS;
-    /// Names the servers that a client cannot reach although they are alive.
-    ReportUnreachable = 44, "mgmtd.report_unreachable", (ClientId, Vec<NodeId>) => (), by CLIENTS;
+    /// Says what a client waits for.
+    ReportWaits = 44, "mgmtd.report_waits", (ClientId, Waits) => (), by CLIENTS;
     /// Like `WatchRouting`, for a storage node. It is refused if the managers' map does not descend
     /// from the one that the node has (protocol RM2).
     FollowRouting = 45, "mgmtd.follow_routing", FollowRoutingRequest => RoutingNews, by STORAGE;
@@ -201,9 +201,8 @@ pub struct Heartbeat {
     pub routing_version: RoutingVersion,
     /// The resyncs that its targets send.
     pub resyncs: Vec<ResyncReport>,
-    /// Targets that one of this node's targets has as a successor but cannot reach. They count as
-    /// Offline while they are not serving. If they are serving, they are asked to step down.
-    pub cut_off: Vec<TargetId>,
+    /// The probes that it has passed since the last heartbeat, and all peers with which they fail.
+    pub probes: Vec<Probe>,
     /// The cluster that the node belongs to, if it knows that. Managers of another cluster refuse
     /// the heartbeat.
     pub cluster: Option<ClusterId>,
@@ -218,6 +217,31 @@ pub struct Heartbeat {
     pub digests: Vec<(TargetId, ContentDigest)>,
     /// The fields of later releases.
     pub extensions: Extensions,
+}
+
+/// The result of the last probe of a peer (protocol GR2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// The server that was probed.
+    pub peer: NodeId,
+    /// How many milliseconds ago it began.
+    pub age_ms: u32,
+    /// Its duration in microseconds, or how often in a row the peer was not reached.
+    pub result: Result<u32, u8>,
+}
+
+impl Probe {
+    /// The most results in one report.
+    pub const COUNT_MAX: usize = 64;
+}
+
+/// What a client waits for (protocol GR7).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Waits {
+    /// The servers that are alive, and that it cannot reach.
+    pub unreachable: Vec<NodeId>,
+    /// Its oldest request, if that has failed again and again for a long time.
+    pub stuck: Option<String>,
 }
 
 /// The space of one disk.
@@ -246,6 +270,10 @@ pub struct DiskTimes {
     pub median_micros: Option<u64>,
     /// The oldest running operation has taken at least this many microseconds.
     pub oldest_micros: u64,
+    /// For how many microseconds it has completed none of its reads, or none of its writes.
+    pub stalled_micros: u64,
+    /// The operations that it completes in a second. Each 64 KiB count as one more.
+    pub work_per_second: u64,
 }
 
 /// The state of a target according to its node.
@@ -299,13 +327,15 @@ pub struct HeartbeatReply {
     /// The newest version of the map. A node with an older map requests the new one.
     pub routing_version: RoutingVersion,
     /// Targets of the node that should go out of service for a short time, because an operator
-    /// wants it or their predecessor cannot reach them.
+    /// wants it or they are set aside.
     pub step_down: Vec<StepDown>,
     /// The newest secret for capabilities (protocol AU13). Only for servers that have shown a key.
     pub secret: Option<Secret>,
     /// Targets that were removed from their chains, and whose data the node is to delete from these
     /// disks (protocol OP4).
     pub delete: Vec<(TargetId, DiskIndex)>,
+    /// Whether a metadata server should let another one serve (protocol GR4).
+    pub is_set_aside: bool,
 }
 
 /// Asks a node to take a target out of service and to report it Offline. Then no client reads from
@@ -410,8 +440,8 @@ pub struct SpaceReply {
     pub targets: Vec<(TargetId, LocalState)>,
     /// The resyncs that nodes have reported.
     pub resyncs: Vec<ResyncReport>,
-    /// Targets that the predecessor, which would send their resync, cannot reach.
-    pub cut_off: Vec<TargetId>,
+    /// Targets that are not resynced, because their disk, node or link is set aside.
+    pub set_aside: Vec<TargetId>,
     /// Nodes of all kinds that have missed heartbeats, but are not considered failed yet.
     pub late: Vec<LateNode>,
     /// The disks on which managers and metadata servers keep their own data. They store no chunks,

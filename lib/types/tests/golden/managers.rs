@@ -129,7 +129,11 @@ fn heartbeats() {
                 seconds_left: Some(8),
                 left_chunks: 9,
             }],
-            cut_off: vec![TargetId(13)],
+            probes: vec![mgmtd::Probe {
+                peer: NodeId(13),
+                age_ms: 1,
+                result: Err(2),
+            }],
             cluster: Some(ClusterId(300)),
             principals: RoutingVersion(0),
             deleted: Vec::new(),
@@ -247,6 +251,7 @@ fn operators_actions() {
 fn manager_group_and_heartbeat_replies() {
     on_the_wire(
         &mgmtd::HeartbeatReply {
+            is_set_aside: false,
             lease_ms: 2000,
             routing_version: RoutingVersion(5),
             step_down: vec![mgmtd::StepDown {

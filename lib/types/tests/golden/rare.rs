@@ -84,6 +84,7 @@ fn rare_fields_of_layouts_and_chains() {
 #[test]
 fn envelopes() {
     let request = RequestFields {
+        declines_write_lease: false,
         term: Some(7),
         is_repeated: true,
         client_verifies: false,

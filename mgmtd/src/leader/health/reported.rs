@@ -63,22 +63,6 @@ impl Judge<'_> {
                 "check the network between these nodes",
             );
         }
-        if !facts.unreachable.is_empty() {
-            let named = facts
-                .unreachable
-                .iter()
-                .map(|(client, node)| format!("node {node} from `{client}`"));
-            let text = format!(
-                "servers are alive, but out of reach of clients: {}",
-                some_of(named)
-            );
-            self.add(
-                Kind::LinkCut,
-                "clients",
-                text,
-                "check the network between them",
-            );
-        }
     }
 
     fn damage(&mut self) {

@@ -6,6 +6,7 @@ use types::{
     job::{Goal, JobChange},
     release::{self, RELEASE},
     report::{Measurements, ServerDetails, ServerReport},
+    rpc::mgmtd::Waits,
 };
 
 use super::*;
@@ -149,11 +150,13 @@ fn reports_of_servers_and_clients_become_checks() {
             .insert(report.node, report.clone().into());
         assert_eq!(problems(&model), expected);
     }
-    model
-        .facts
-        .unreachable
-        .push(("host7".to_owned(), NodeId(3)));
-    assert!(text_of(&model, Kind::LinkCut).contains("node 3 from `host7`"));
+    let waits = Waits {
+        unreachable: vec![NodeId(3)],
+        stuck: Some("a read".to_owned()),
+    };
+    model.facts.waits.push(("host7".to_owned(), waits));
+    assert!(text_of(&model, Kind::LinkCut).contains("`host7` cannot reach storage node 3"));
+    assert!(text_of(&model, Kind::RequestsStuck).contains("`host7` has repeated a read"));
     for (days, kind) in [(6, Kind::Upgrading), (7, Kind::ReleaseMixed)] {
         model.facts.upgrading = Some(Duration::from_secs(days * 24 * 3600));
         assert!(text_of(&model, kind).contains("): 2, 3"));

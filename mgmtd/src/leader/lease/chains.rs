@@ -11,7 +11,9 @@ use types::{
     chain::Chain,
     id::{ChainId, DiskId, NodeId, TargetId},
     routing::RoutingInfo,
+    rpc::mgmtd::StepDown,
     target::{LocalState, PublicState},
+    timeouts::HEARTBEAT_INTERVAL,
 };
 
 use super::heard::Heard;
@@ -35,6 +37,8 @@ pub(super) struct ChainPlan {
     pub(super) leaving: BTreeSet<NodeId>,
     /// The failed nodes without which a chain cannot continue.
     pub(super) needed: BTreeSet<NodeId>,
+    /// The targets of each node that are to step down.
+    pub(super) steps: BTreeMap<NodeId, Vec<StepDown>>,
     /// A chain waits for the heartbeat of a node that is alive.
     pub(super) awaits_heartbeat: bool,
     /// When the plan changes even without news.
@@ -48,6 +52,8 @@ pub(super) struct ChainTimers {
     returning: BTreeMap<ChainId, Instant>,
     /// The resyncs that count as starting, by their targets: until when, and the two nodes.
     starting: BTreeMap<TargetId, (Instant, [NodeId; 2])>,
+    /// The last target of each chain that was asked to step down, until it must have answered.
+    asked: BTreeMap<ChainId, (StepDown, Option<Instant>)>,
     mistake: Option<Mistake>,
 }
 
@@ -67,6 +73,7 @@ impl ChainTimers {
         Self {
             returning: BTreeMap::new(),
             starting: BTreeMap::new(),
+            asked: BTreeMap::new(),
             mistake,
         }
     }
@@ -75,6 +82,8 @@ impl ChainTimers {
         self.starting.retain(|id, (until, _)| {
             now < *until && cluster.state_of(*id) == Some(PublicState::Syncing)
         });
+        self.asked
+            .retain(|_, (_, until)| now < *until.get_or_insert(now + heard.times.timeout()));
         let mut starts = BTreeMap::new();
         for node in self.starting.values().flat_map(|(_, nodes)| nodes) {
             *starts.entry(*node).or_default() += 1;
@@ -152,7 +161,38 @@ impl Planner<'_> {
             let leaving = self.failed_nodes(chain, PublicState::Serving);
             self.plan.leaving.extend(leaving);
             self.plan.changed.push(new);
+        } else {
+            self.ask_to_step_down(chain);
         }
+    }
+
+    /// Asks a target that is set aside to leave its chain, unless another one may be leaving (GR5).
+    fn ask_to_step_down(&mut self, chain: &Chain) {
+        let routing = &self.cluster.routing;
+        let Some((target, from)) = self.heard.verdicts.next_to_leave(routing, chain) else {
+            return;
+        };
+        let step = StepDown {
+            target,
+            chain_version: chain.version,
+        };
+        let asked = self.timers.asked.get(&chain.id).map(|(step, _)| step);
+        let mut leaving = asked
+            .into_iter()
+            .chain(self.cluster.rotating.get(&chain.id));
+        let is_silent = |id| self.heard.is_silent(self.now, routing.targets[&id].node);
+        if self.now < from
+            || leaving.any(|it| it.chain_version == chain.version && *it != step)
+            || chain.serving().any(|id| id != target && is_silent(id))
+        {
+            return self.again_at(from.max(self.now + HEARTBEAT_INTERVAL));
+        }
+        self.timers.asked.insert(chain.id, (step, None));
+        self.plan
+            .steps
+            .entry(routing.targets[&target].node)
+            .or_default()
+            .push(step);
     }
 
     /// The local states of the targets of a chain, in its order. `None` if one is not known yet.
@@ -160,8 +200,13 @@ impl Planner<'_> {
         let (heard, cluster) = (self.heard, self.cluster);
         let resyncs_old = self.timers.mistake == Some(Mistake::ResyncOldTarget);
         let states = chain.targets.iter().map(|target| {
-            let is_out = heard.is_unreachable(&cluster.routing, chain, target)
-                || cluster.has_handed_over(chain, target) && !resyncs_old;
+            let is_out = heard.verdicts.keeps_out(&cluster.routing, chain, target)
+                || cluster.has_handed_over(chain, target) && !resyncs_old
+                || self.timers.mistake == Some(Mistake::SkipStepDown)
+                    && heard
+                        .verdicts
+                        .next_to_leave(&cluster.routing, chain)
+                        .is_some_and(|it| it.0 == target.id);
             if is_out {
                 Ok((target.id, LocalState::Offline))
             } else {

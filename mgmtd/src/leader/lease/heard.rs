@@ -1,7 +1,7 @@
 //! What all nodes have reported to the leader. A copy shares the reports about targets, so it can
 //! be made while heartbeats wait.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{collect::CollectTree as _, env::Instant};
 use types::{
@@ -9,12 +9,15 @@ use types::{
     id::{DiskId, NodeId, TargetId},
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
-    rpc::mgmtd::{DiskReport, DiskSpace, LateNode, ResyncReport, SpaceReply, StepDown},
+    rpc::mgmtd::{DiskReport, DiskSpace, LateNode, ResyncReport, SpaceReply},
     target::{LocalState, PublicState, Target},
     version::RoutingVersion,
 };
 
-use super::node::{Known, NodeLease};
+use super::{
+    node::{Known, NodeLease},
+    verdicts::Verdicts,
+};
 use crate::state::{cluster::Cluster, command::Location};
 
 /// The duration of leases.
@@ -42,6 +45,7 @@ pub(crate) struct Heard {
     /// When the term began. Earlier renewals are unknown here.
     pub(super) began: Instant,
     pub(super) nodes: BTreeMap<NodeId, NodeLease>,
+    pub(crate) verdicts: Arc<Verdicts>,
 }
 
 impl Heard {
@@ -51,6 +55,7 @@ impl Heard {
             times,
             began,
             nodes,
+            verdicts: Arc::default(),
         }
     }
 
@@ -131,43 +136,15 @@ impl Heard {
             .collect()
     }
 
-    /// Returns the targets that count as Offline because the target that would resync them cannot
-    /// reach them.
-    pub(crate) fn unreachable_targets(&self, routing: &RoutingInfo) -> Vec<TargetId> {
-        let reported = self.nodes.values().flat_map(|lease| &lease.cut_off);
-        let mut unreachable: Vec<TargetId> = reported
-            .filter_map(|id| {
-                let chain = routing.chains.get(&routing.targets.get(id)?.chain)?;
-                let member = chain.targets.iter().find(|member| member.id == *id)?;
-                self.is_unreachable(routing, chain, member).then_some(*id)
-            })
-            .collect();
-        unreachable.sort_unstable();
-        unreachable.dedup();
-        unreachable
-    }
-
-    /// Returns the serving targets on `node` that their predecessor on the node `by` cannot reach.
-    pub(super) fn out_of_reach(
-        &self,
-        by: NodeId,
-        node: NodeId,
-        routing: &RoutingInfo,
-    ) -> impl Iterator<Item = StepDown> {
-        let cut_off = self.live(by).into_iter().flat_map(|lease| &lease.cut_off);
-        cut_off.filter_map(move |&target| {
-            let entry = routing.targets.get(&target).filter(|it| it.node == node)?;
-            let chain = routing.chains.get(&entry.chain)?;
-            let before = chain.serving().take_while(|id| *id != target).last()?;
-            // A report at an older version of the chain may be out of date.
-            let is_current = self.known(routing, before)?.state?.1 == chain.version;
-            let by_predecessor = routing.targets.get(&before)?.node == by && is_current;
-            let serves = chain.state_of(target) == Some(PublicState::Serving);
-            (serves && by_predecessor).then_some(StepDown {
-                target,
-                chain_version: chain.version,
-            })
-        })
+    /// Returns the targets that count as Offline because they are set aside.
+    fn kept_out(&self, routing: &RoutingInfo) -> Vec<TargetId> {
+        let members = routing.chains.values().flat_map(|chain| {
+            chain
+                .targets
+                .iter()
+                .filter(|it| self.verdicts.keeps_out(routing, chain, it))
+        });
+        members.map(|member| member.id).collect()
     }
 
     /// Returns the local state of each target that is valid now.
@@ -196,24 +173,6 @@ impl Heard {
             news.then_some((target.id, disk))
         };
         routing.targets.values().filter_map(open).collect()
-    }
-
-    /// Returns whether `target` does not serve, and the last serving target of its chain, which
-    /// would resync it, cannot reach it.
-    pub(super) fn is_unreachable(
-        &self,
-        routing: &RoutingInfo,
-        chain: &Chain,
-        target: &ChainTarget,
-    ) -> bool {
-        if target.state.holds_everything() {
-            return false;
-        }
-        let last = chain
-            .last_serving()
-            .and_then(|last| routing.targets.get(&last));
-        last.and_then(|last| self.live(last.node))
-            .is_some_and(|lease| lease.cut_off.contains(&target.id))
     }
 
     /// Returns the local state of a target that is valid now, or the time at which it will be known
@@ -349,7 +308,7 @@ impl Heard {
             }
         }
         reply.resyncs = self.resyncs();
-        reply.cut_off = self.unreachable_targets(&cluster.routing);
+        reply.set_aside = self.kept_out(&cluster.routing);
         reply.late = self.late(now, &cluster.routing);
         reply
     }

@@ -12,7 +12,7 @@ use types::{
     routing::RoutingInfo,
     rpc::mgmtd::{DiskReport, Heartbeat, ResyncReport, TargetReport},
     status::{Status, StatusCode},
-    target::LocalState,
+    target::{LocalState, PublicState},
     version::{ChainVersion, HeartbeatNumber, RoutingVersion},
 };
 
@@ -40,8 +40,6 @@ pub(super) struct NodeLease {
     /// The removed targets that it has deleted.
     pub(super) deleted: Vec<TargetId>,
     pub(super) resyncs: Vec<ResyncReport>,
-    /// The successors that the node's targets cannot reach.
-    pub(super) cut_off: BTreeSet<TargetId>,
 }
 
 /// What is known about a target.
@@ -96,7 +94,6 @@ impl NodeLease {
             is_complete: false,
             deleted: Vec::new(),
             resyncs: Vec::new(),
-            cut_off: BTreeSet::new(),
         }
     }
 
@@ -132,8 +129,6 @@ impl NodeLease {
         self.disks = heartbeat.disks.as_slice().into();
         self.resyncs.clone_from(&heartbeat.resyncs);
         self.deleted.clone_from(&heartbeat.deleted);
-        let cut_off = heartbeat.cut_off.iter().copied().collect();
-        news |= std::mem::replace(&mut self.cut_off, cut_off) != self.cut_off;
         if heartbeat.changes_since.is_none() {
             let (named, before): (BTreeSet<_>, _) = (
                 heartbeat.targets.iter().map(|it| it.target).collect(),
@@ -168,7 +163,6 @@ impl NodeLease {
         self.targets = Arc::default();
         self.is_complete = false;
         self.resyncs.clear();
-        self.cut_off.clear();
     }
 
     /// Marks the node as failed and forgets its reports. When it returns, it must report again.
@@ -190,8 +184,14 @@ fn judge(
     let chain = target.and_then(|target| routing.chains.get(&target.chain));
     let is_current = chain.is_some_and(|chain| report.chain_version >= chain.version);
     let is_down = report.state == LocalState::Offline;
+    // A target can step down without the newest map (GR4).
+    let has_stepped_down = is_down
+        && before
+            .and_then(|it| it.state)
+            .is_some_and(|(state, _)| state == LocalState::UpToDate)
+        && chain.and_then(|it| it.state_of(report.target)) == Some(PublicState::Serving);
     let (state, digest) = match before.filter(|it| it.state.is_some()) {
-        Some(before) if !is_current => (before.state, None),
+        Some(before) if !is_current && !has_stepped_down => (before.state, None),
         // A target that is not open is Offline at any version of the chain.
         None if !is_current && !is_down => (None, None),
         _ => (Some((report.state, report.chain_version)), digest),

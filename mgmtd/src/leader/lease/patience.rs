@@ -87,6 +87,10 @@ impl Patience {
         }
     }
 
+    pub(super) fn doubts(&self, now: Instant) -> bool {
+        self.doubt_until.is_some_and(|until| now < until)
+    }
+
     fn doubt(&mut self, now: Instant, reason: &str) {
         let before = self.doubt_until.replace(now + self.times.timeout());
         if before.is_none_or(|until| now > until + FAILURES_REMEMBERED) {

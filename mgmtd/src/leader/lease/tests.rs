@@ -2,6 +2,7 @@
 
 mod claims;
 mod overload;
+mod partial;
 mod world;
 
 use std::sync::Arc;
@@ -410,111 +411,6 @@ async fn a_target_that_was_never_reported_serves_until_its_node_fails() {
     }
     world.at(4500).decide();
     assert_eq!(world.states(), [Serving, Offline, Serving]);
-}
-
-/// Node n reports the targets that it cannot reach, and that its own target is up to date.
-fn cut_off(world: &mut World, node: u32, targets: &[u64]) -> bool {
-    let mut heartbeat = world.heartbeat(node, 1);
-    heartbeat.targets = vec![TargetReport {
-        target: TargetId(u64::from(node)),
-        chain_version: world.chain().version,
-        state: LocalState::UpToDate,
-        used_bytes: 0,
-        version_sum: 0,
-    }];
-    heartbeat.cut_off = targets.iter().copied().map(TargetId).collect();
-    world.send(&heartbeat).unwrap().news
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_target_that_cannot_be_resynced_stays_out_while_its_predecessor_reports_that() {
-    let mut world = World::settled();
-    for state in [LocalState::Offline, LocalState::Online] {
-        world.report(3, state).unwrap();
-        world.confirm().decide();
-    }
-    assert_eq!(world.states(), [Serving, Serving, Syncing]);
-    // Only the target that resyncs it can report that.
-    cut_off(&mut world, 1, &[3]);
-    assert_eq!(world.decide(), 0);
-    assert!(cut_off(&mut world, 2, &[3]) && !cut_off(&mut world, 2, &[3]));
-    world.decide();
-    assert_eq!(world.states(), [Serving, Serving, Offline]);
-    assert_eq!(
-        world
-            .table
-            .heard()
-            .unreachable_targets(&world.cluster.routing),
-        [TargetId(3)]
-    );
-    world.report(3, LocalState::Online).unwrap();
-    assert_eq!(world.decide(), 0);
-    assert!(cut_off(&mut world, 2, &[]));
-    world.decide();
-    assert_eq!(world.states(), [Serving, Serving, Syncing]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_target_that_cannot_be_reached_does_not_prevent_the_resync_of_another() {
-    let mut world = World::settled();
-    for state in [LocalState::Offline, LocalState::Online] {
-        for node in 2..=3 {
-            world.report(node, state).unwrap();
-        }
-        world.confirm().decide();
-    }
-    assert_eq!(world.states(), [Serving, Syncing, Waiting]);
-    cut_off(&mut world, 1, &[2]);
-    world.decide();
-    assert_eq!(world.states(), [Serving, Offline, Syncing]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_report_takes_out_a_target_that_holds_everything() {
-    let mut world = World::settled();
-    for node in 1..=3 {
-        cut_off(&mut world, node, &[1, 2, 3]);
-    }
-    assert_eq!(world.decide(), 0);
-    assert_eq!(world.states(), [Serving; 3]);
-    // The last report of a failed node does not count either.
-    world.at(2500).decide();
-    assert_eq!(world.states(), [LastServing; 3]);
-    assert!(
-        world
-            .table
-            .heard()
-            .unreachable_targets(&world.cluster.routing)
-            .is_empty()
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_serving_target_steps_down_when_the_one_before_it_cannot_reach_it() {
-    let mut world = World::settled();
-    let asked = |world: &World| {
-        let of = |node| {
-            let table = &world.table;
-            table.out_of_reach(NodeId(node), &world.cluster.routing)
-        };
-        (1..=3).flat_map(of).collect::<Vec<_>>()
-    };
-    // Other nodes are not asked to step down: no write waits for them.
-    cut_off(&mut world, 1, &[3]);
-    cut_off(&mut world, 2, &[1]);
-    cut_off(&mut world, 3, &[1, 2]);
-    assert_eq!(asked(&world), []);
-    cut_off(&mut world, 1, &[2]);
-    let step = StepDown {
-        target: TargetId(2),
-        chain_version: world.chain().version,
-    };
-    assert_eq!(asked(&world), [step]);
-    // The target has stepped down. Earlier reports about it do not count any more.
-    world.report(2, LocalState::Offline).unwrap();
-    world.confirm().decide();
-    assert_eq!(world.states(), [Serving, Offline, Serving]);
-    assert_eq!(asked(&world), []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -158,10 +158,10 @@ pub(super) fn missing(cluster: &Cluster, facts: &Facts, id: TargetId) -> Option<
         (format!("node {node} is away"), None)
     } else if facts.has_bad_disk(target) {
         (format!("disk {node}/{disk} is broken or full"), None)
-    } else if facts.space.cut_off.contains(&id) {
+    } else if facts.space.set_aside.contains(&id) {
         (
-            format!("node {node} cannot be reached by the node that sends the copy"),
-            Some("check the network"),
+            format!("its target on node {node} is set aside"),
+            Some("repair the part that `penstock status` names"),
         )
     } else if resyncs.any(|resync| resync.target == id && resync.left_chunks > 0) {
         let remedy = "`penstock admin check --data` names their files; if no node can read them, remove these";

@@ -53,6 +53,18 @@ struct Operations {
     begun: usize,
     /// How long the timed operations took that have ended since then.
     samples: Vec<Duration>,
+    /// The work that has ended since then, for each `Kind`. See `DiskTimes::work_per_second`.
+    work: [u64; 2],
+    /// The last report that has found such work.
+    progress: [Option<Instant>; 2],
+    reported: Option<Instant>,
+}
+
+/// A disk can stall for one kind of operations alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Read,
+    Write,
 }
 
 #[derive(Debug)]
@@ -62,10 +74,23 @@ struct Waiting {
     /// When it began, if it is timed. Otherwise when a report has first seen it.
     seen: Option<Instant>,
     is_timed: bool,
+    kind: Kind,
+    bytes: usize,
     waker: Waker,
 }
 
 impl Operations {
+    /// For a report: how long operations of this kind have waited without any of them ending.
+    fn stalled(&mut self, now: Instant, kind: Kind) -> Duration {
+        let progress = &mut self.progress[kind as usize];
+        if std::mem::take(&mut self.work[kind as usize]) > 0 {
+            *progress = Some(now);
+        }
+        let running = self.waiting.iter().filter(|(_, it)| it.kind == kind);
+        let oldest = running.filter_map(|(_, it)| it.seen).min().unwrap_or(now);
+        now - progress.map_or(oldest, |last| last.max(oldest))
+    }
+
     /// Wakes operations that have exceeded the limit.
     fn check(&mut self) {
         self.checks += 1;
@@ -91,7 +116,13 @@ struct Registration<'a> {
 }
 
 impl<'a> Registration<'a> {
-    fn take(env: &'a Env, operations: &'a Mutex<Operations>, context: &Context<'_>) -> Self {
+    fn take(
+        env: &'a Env,
+        operations: &'a Mutex<Operations>,
+        kind: Kind,
+        bytes: usize,
+        context: &Context<'_>,
+    ) -> Self {
         let mut under_way = operations.lock();
         let since = under_way.checks;
         let waker = context.waker().clone();
@@ -102,6 +133,8 @@ impl<'a> Registration<'a> {
             since,
             seen,
             is_timed,
+            kind,
+            bytes,
             waker,
         });
         Self {
@@ -126,6 +159,7 @@ impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let mut operations = self.operations.lock();
         let ended = operations.waiting.remove(self.key);
+        operations.work[ended.kind as usize] += 1 + (ended.bytes as u64 >> 16);
         if let Some(began) = ended.seen.filter(|_| ended.is_timed) {
             operations
                 .samples
@@ -165,13 +199,28 @@ impl WatchedDevice {
             .map(|(_, operation)| *operation.seen.get_or_insert(now))
             .min();
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let elapsed = operations
+            .reported
+            .replace(now)
+            .map_or(0, |last| micros(now - last));
+        let work: u64 = operations.work.iter().sum();
+        let stalled = operations
+            .stalled(now, Kind::Read)
+            .max(operations.stalled(now, Kind::Write));
         DiskTimes {
+            stalled_micros: micros(stalled),
+            work_per_second: work.saturating_mul(1_000_000) / elapsed.max(1),
             median_micros: samples.get(samples.len() / 2).copied().map(micros),
             oldest_micros: oldest.map_or(0, |oldest| micros(now.saturating_duration_since(oldest))),
         }
     }
 
-    async fn watch<T>(&self, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    async fn watch<T>(
+        &self,
+        kind: Kind,
+        bytes: usize,
+        operation: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
         let mut operation = pin!(operation);
         let mut registration: Option<Registration<'_>> = None;
         poll_fn(|context| {
@@ -180,7 +229,13 @@ impl WatchedDevice {
             }
             match &registration {
                 None => {
-                    registration = Some(Registration::take(&self.env, &self.operations, context))
+                    registration = Some(Registration::take(
+                        &self.env,
+                        &self.operations,
+                        kind,
+                        bytes,
+                        context,
+                    ))
                 }
                 Some(registration) if registration.is_late(context) => {
                     return Poll::Ready(Err(self.late()));
@@ -213,35 +268,45 @@ impl Device for WatchedDevice {
     }
 
     async fn create(&self, id: FileId) -> io::Result<()> {
-        self.watch(self.inner.create(id)).await
+        self.watch(Kind::Write, 0, self.inner.create(id)).await
     }
 
     async fn reserve(&self, id: FileId, bytes: u64) -> io::Result<()> {
-        self.watch(self.inner.reserve(id, bytes)).await
+        self.watch(Kind::Write, 0, self.inner.reserve(id, bytes))
+            .await
     }
 
     async fn remove(&self, id: FileId) -> io::Result<()> {
-        self.watch(self.inner.remove(id)).await
+        self.watch(Kind::Write, 0, self.inner.remove(id)).await
     }
 
     async fn read(&self, id: FileId, offset: u64, buf: RegisteredBuf) -> io::Result<RegisteredBuf> {
-        self.watch(self.inner.read(id, offset, buf)).await
+        self.watch(Kind::Read, buf.len(), self.inner.read(id, offset, buf))
+            .await
     }
 
-    async fn read_all(&self, reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
-        self.watch(self.inner.read_all(reads)).await
+    async fn read_all(&self, mut reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
+        let bytes = reads.iter_mut().map(|read| read.into.memory().1).sum();
+        self.watch(Kind::Read, bytes, self.inner.read_all(reads))
+            .await
     }
 
     async fn write(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {
-        self.watch(self.inner.write(id, offset, data)).await
+        self.watch(Kind::Write, data.len(), self.inner.write(id, offset, data))
+            .await
     }
 
     async fn write_durably(&self, id: FileId, offset: u64, data: SharedBuf) -> io::Result<()> {
-        self.watch(self.inner.write_durably(id, offset, data)).await
+        self.watch(
+            Kind::Write,
+            data.len(),
+            self.inner.write_durably(id, offset, data),
+        )
+        .await
     }
 
     async fn sync(&self, id: FileId) -> io::Result<()> {
-        self.watch(self.inner.sync(id)).await
+        self.watch(Kind::Write, 0, self.inner.sync(id)).await
     }
 
     fn hold(&self) {
@@ -262,7 +327,7 @@ impl Device for WatchedDevice {
 
     async fn close(&self) {
         // An operation that hangs must not block the shutdown of the engine forever.
-        let closed = self.watch(async {
+        let closed = self.watch(Kind::Write, 0, async {
             self.inner.close().await;
             Ok(())
         });
@@ -288,11 +353,11 @@ mod tests {
             LIMIT,
         );
         let start = env.now();
-        let slow = device.watch(async {
+        let slow = device.watch(Kind::Read, 0, async {
             env.sleep(LIMIT).await;
             Ok(7)
         });
-        let hung = device.watch::<()>(std::future::pending());
+        let hung = device.watch::<()>(Kind::Read, 0, std::future::pending());
         let (slow, hung) = tokio::join!(slow, hung);
         assert_eq!(slow.unwrap(), 7);
         assert_eq!(hung.unwrap_err().kind(), io::ErrorKind::TimedOut);

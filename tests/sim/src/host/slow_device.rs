@@ -5,7 +5,8 @@ use std::{future::pending, io, sync::Arc, time::Duration};
 
 use common::{
     buf::{RegisteredBuf, SharedBuf},
-    env::Env,
+    env::{Env, Instant},
+    sync::Mutex,
 };
 use engine::device::{
     Device, FileId,
@@ -21,6 +22,15 @@ pub(crate) struct SlowDevice {
     power: Arc<PowerSwitch>,
     /// The latency before an operation, and again after it.
     latency_max: Duration,
+    stall: Arc<Mutex<Option<Stall>>>,
+}
+
+/// A pause of a disk, after which its operations take effect.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stall {
+    pub(crate) until: Instant,
+    /// Whether only the next operation waits.
+    pub(crate) is_single: bool,
 }
 
 impl SlowDevice {
@@ -30,12 +40,14 @@ impl SlowDevice {
         inner: MemDevice,
         power: Arc<PowerSwitch>,
         latency_max: Duration,
+        stall: Arc<Mutex<Option<Stall>>>,
     ) -> Self {
         Self {
             env: env.clone(),
             inner,
             power,
             latency_max,
+            stall,
         }
     }
 
@@ -49,7 +61,14 @@ impl SlowDevice {
     /// Operations that are in progress when the power fails never end.
     async fn wait(&self) {
         let micros = u64::try_from(self.latency_max.as_micros()).unwrap_or(u64::MAX);
-        let latency = Duration::from_micros(self.env.random_below(micros));
+        let stall = {
+            let mut stall = self.stall.lock();
+            stall.take_if(|it| it.is_single).or(*stall)
+        };
+        let stalled = stall.map_or(Duration::ZERO, |it| {
+            it.until.saturating_duration_since(self.env.now())
+        });
+        let latency = stalled + Duration::from_micros(self.env.random_below(micros));
         if !latency.is_zero() && self.env.timeout(latency, self.power.failed()).await.is_ok() {
             pending::<()>().await;
         }

@@ -52,6 +52,10 @@ pub(super) struct Progress {
     /// Whether this side waits for the peer.
     waits: AtomicBool,
     bytes: AtomicU64,
+    /// How many transfers have ended.
+    ended: AtomicU64,
+    /// Whether the connection was given up for a lack of progress.
+    pub(super) is_dead: AtomicBool,
 }
 
 impl Progress {
@@ -70,7 +74,12 @@ impl Progress {
     /// Notes that the transfer has ended. That counts as progress, however small the frame was.
     pub(super) fn end(&self) {
         self.waits.store(false, Ordering::Relaxed);
-        self.bytes.fetch_add(SLOWEST_BYTES, Ordering::Relaxed);
+        self.ended.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The bytes that were moved so far.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -86,7 +95,8 @@ impl Share {
     /// The bytes that it has moved, if it holds memory and waits for its peer.
     fn moved_while_waiting(&self) -> Option<u64> {
         let holds = self.own.available_permits() < self.max as usize;
-        (holds && self.progress.is_waiting()).then(|| self.progress.bytes.load(Ordering::Relaxed))
+        let ended = self.progress.ended.load(Ordering::Relaxed);
+        (holds && self.progress.is_waiting()).then(|| self.progress.bytes() + ended * SLOWEST_BYTES)
     }
 }
 

@@ -35,6 +35,7 @@ use types::{
 use super::{
     CloseReason,
     link::{self, Link},
+    liveness::Liveness,
 };
 use crate::{
     connection::{RawReply, RawResults, unreachable},
@@ -189,6 +190,7 @@ impl Table {
 /// What the calls of a connection share with its reader.
 pub(super) struct CallTable {
     pub(super) link: Link,
+    pub(super) liveness: Liveness,
     /// The memory of this client, if the server can access it.
     pub(super) memory: Option<Box<dyn OwnMemory>>,
     /// `None` once the connection is closed.
@@ -202,6 +204,7 @@ impl CallTable {
     pub(super) fn new(link: Link, memory: Option<Box<dyn OwnMemory>>) -> Self {
         Self {
             link,
+            liveness: Liveness::default(),
             memory,
             table: Mutex::new(Some(Table::default())),
             retired: AtomicBool::new(false),
@@ -209,13 +212,13 @@ impl CallTable {
     }
 
     /// Ends the wait for a reply. Returns the destinations, without those that are still in use.
-    /// `None` when the reply has come. `is_sent`: the server may get the request.
+    /// `None` when the reply has come. `is_sent`: the request was queued.
     pub(super) fn abandon(&self, id: u64, is_sent: bool) -> Option<Vec<Option<RegisteredBuf>>> {
         let is_useless = {
             let mut table = self.table.lock();
             let table = table.as_mut()?;
             let call = table.calls.get_mut(&id)?;
-            if !is_sent || !call.is_accessed() {
+            if !is_sent || self.link.withdraw(id) || !call.is_accessed() {
                 return Some(table.remove(id)?.into_parts().0);
             }
             if !call.is_abandoned {

@@ -18,7 +18,7 @@ use common::{
 };
 use tokio::{
     net::TcpStream,
-    sync::{Semaphore, SemaphorePermit},
+    sync::{Semaphore, SemaphorePermit, oneshot},
 };
 use types::{
     access::{PublicKey, split_address},
@@ -30,6 +30,7 @@ use super::{
     calls::{Call, CallTable},
     greeting::{self, Greeted},
     link::{FEW_REQUESTS, Link},
+    liveness,
     offer::Offer,
     reader::FrameReader,
     writer::OutFrame,
@@ -38,8 +39,8 @@ use crate::{
     config::NetConfig,
     connection::{Connection, OfProgram, Outgoing, RawReply, Route, unreachable},
     frame::{
-        self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FrameError,
-        Header, Kind, Lane, Position,
+        self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FLAG_WATCHED,
+        FrameError, Header, Kind, Lane, Position,
     },
     protection::Protection,
     transport::{OwnMemory, tls::NotListed},
@@ -158,6 +159,12 @@ fn start(
     } = greeted;
     let link = Link::new(&context, host.into(), socket, Arc::default());
     let (shared, can_land) = (Arc::new(CallTable::new(link, memory)), reader.can_land());
+    reader.progress = shared.liveness.received.clone();
+    shared.link.adopt(
+        context
+            .env
+            .spawn_here("client-liveness", liveness::watch(shared.clone())),
+    );
     let (reading, writing) = (shared.clone(), shared.clone());
     let stall = context.config.stall();
     shared
@@ -214,6 +221,7 @@ async fn read_reply(shared: &CallTable, reader: &mut FrameReader) -> Result<(), 
             }
             None => reader.skip(header.payload_length).await?,
         },
+        Kind::Progress => shared.liveness.note(&header, shared.link.progress.bytes()),
         Kind::Goodbye => {
             let reason = String::from_utf8_lossy(&body);
             tracing::debug!(peer = %shared.link.peer, %reason, "the peer sent a Goodbye");
@@ -292,18 +300,20 @@ impl Connection for FramedConnection {
         let deadline = request.deadline;
         let destinations = std::mem::take(&mut request.bulk.destinations);
         let results = request.results.take();
-        let Some(permit) = self.permit(deadline).await else {
+        let Some(_permit) = self.permit(deadline).await else {
             return RawReply::unsent(self.late(), destinations);
         };
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let now = self.env.now();
         let memory = self.shared.memory.as_deref();
-        let in_parts = results.is_some();
+        // Within a host, there is no network that could fail.
+        let is_watched = request.is_watched() && self.transport() != "shm";
+        let flags = flag(results.is_some(), FLAG_IN_PARTS) | flag(is_watched, FLAG_WATCHED);
         let prepared = prepare(
             &self.config,
             id,
             &mut request,
-            in_parts,
+            flags,
             &destinations,
             memory,
             now,
@@ -330,31 +340,11 @@ impl Connection for FramedConnection {
             Ok(under_way) => under_way,
             Err(destinations) => return RawReply::unsent(self.shared.broken(), destinations),
         };
-        let guard = CallGuard {
-            connection: self,
-            id,
-            is_sent: AtomicBool::new(false),
-        };
-        let exchange = async {
-            let frame = frame.at_once(under_way <= FEW_REQUESTS);
-            // When the link is closed, the receiver gets that error, too.
-            let is_sent = self.shared.link.send(frame).await.is_ok();
-            guard.is_sent.store(is_sent, Ordering::Relaxed);
-            receiver.await
-        };
-        let outcome = self.env.timeout_at(deadline, exchange).await;
-        drop(permit);
-        match outcome {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => RawReply {
-                result: Err(self.shared.broken()),
-                destinations: Vec::new(),
-            },
-            Err(_) => RawReply {
-                result: Err(self.late()),
-                destinations: guard.end().unwrap_or_default(),
-            },
+        if is_watched {
+            self.shared.liveness.called.notify_one();
         }
+        self.exchange(frame.at_once(under_way <= FEW_REQUESTS), receiver, deadline)
+            .await
     }
 
     async fn route(&self, program: &OfProgram) -> Option<Route> {
@@ -391,6 +381,38 @@ impl Connection for FramedConnection {
 }
 
 impl FramedConnection {
+    /// Sends the request of a call that is in the table, and waits for its reply.
+    async fn exchange(
+        &self,
+        frame: OutFrame,
+        receiver: oneshot::Receiver<RawReply>,
+        deadline: Instant,
+    ) -> RawReply {
+        let guard = CallGuard {
+            connection: self,
+            id: frame.request_id,
+            is_sent: AtomicBool::new(false),
+        };
+        let exchange = async {
+            // When the link is closed, the receiver gets that error, too.
+            let is_sent = self.shared.link.send(frame).await.is_ok();
+            guard.is_sent.store(is_sent, Ordering::Relaxed);
+            receiver.await
+        };
+        let outcome = self.env.timeout_at(deadline, exchange).await;
+        match outcome {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(_)) => RawReply {
+                result: Err(self.shared.broken()),
+                destinations: Vec::new(),
+            },
+            Err(_) => RawReply {
+                result: Err(self.late()),
+                destinations: guard.end().unwrap_or_default(),
+            },
+        }
+    }
+
     /// Permission for one more call under way; `None` when there is none until `deadline`.
     async fn permit(&self, deadline: Instant) -> Option<SemaphorePermit<'_>> {
         // Usually there is one, and then no timer is needed.
@@ -480,7 +502,7 @@ fn prepare(
     config: &NetConfig,
     id: u64,
     request: &mut Outgoing,
-    in_parts: bool,
+    flags: u16,
     destinations: &[RegisteredBuf],
     memory: Option<&dyn OwnMemory>,
     now: Instant,
@@ -531,8 +553,7 @@ fn prepare(
     header.check(config)?;
     let are_read_directly = append_table(&mut body, of_sources)?;
     let is_filled_directly = append_table(&mut body, of_destinations)?;
-    let flag = |is_set, flag| if is_set { flag } else { 0 };
-    header.flags = flag(in_parts, FLAG_IN_PARTS)
+    header.flags = flags
         | flag(are_read_directly, FLAG_SOURCES_IN_MEMORY)
         | flag(is_filled_directly, FLAG_DESTINATIONS_IN_MEMORY);
     header.body_checksum = frame::body_checksum(&body);
@@ -550,6 +571,10 @@ fn prepare(
         sources,
         is_filled_directly,
     })
+}
+
+fn flag(is_set: bool, flag: u16) -> u16 {
+    if is_set { flag } else { 0 }
 }
 
 /// Appends buffers to the bulk table. Takes their positions in the memory that the server can

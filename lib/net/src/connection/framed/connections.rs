@@ -16,7 +16,7 @@ use std::{
 };
 
 use common::{env::Task, sync::Mutex};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use types::access::{Encryption, PublicKey};
 
 use super::{
@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     config::NetConfig,
+    frame::{FLAG_WATCHED, Header},
     protection::{Identified, List},
     transport::{ClientMemory, rdma::Rdma},
 };
@@ -66,6 +67,8 @@ pub(super) struct Peer {
     pub(super) memory: Option<Arc<dyn ClientMemory>>,
     pub(super) outstanding: Arc<Semaphore>,
     pub(super) outstanding_max: u32,
+    /// Notified by each request whose caller expects Progress frames.
+    pub(super) watched: Notify,
     /// When the last request came, by the clock of `Connections`; 0 for never.
     pub(super) asked: AtomicU64,
     /// Its shares of the memory for payload that arrives and for replies.
@@ -179,7 +182,10 @@ impl Connections {
     }
 
     /// Notes that a peer has sent a request.
-    pub(super) fn note_request(&self, peer: &Peer) {
+    pub(super) fn note_request(&self, peer: &Peer, header: &Header) {
+        if header.flags & FLAG_WATCHED != 0 {
+            peer.watched.notify_one();
+        }
         let now = self.clock.fetch_add(1, Ordering::Relaxed);
         peer.asked.store(now, Ordering::Relaxed);
     }

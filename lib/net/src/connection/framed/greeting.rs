@@ -161,7 +161,9 @@ pub(super) async fn read_server_hello(
             let reason = String::from_utf8_lossy(&body).into_owned();
             return Err(CloseReason::Refused { reason });
         }
-        Kind::Request | Kind::Reply | Kind::Push | Kind::Results => return Err(no_hello()),
+        Kind::Request | Kind::Reply | Kind::Push | Kind::Results | Kind::Progress => {
+            return Err(no_hello());
+        }
     }
     let hello = Hello::decode(&body)?;
     if cluster_mark::differ(hello.cluster, context.cluster.get()) {

@@ -52,7 +52,7 @@ pub(super) struct Link {
     queue_bytes: Arc<Semaphore>,
     queue_bytes_max: u32,
     /// The progress of the frame that is being written.
-    progress: Arc<Progress>,
+    pub(super) progress: Arc<Progress>,
     /// Wakes the writer task when it gets the writer.
     handed_over: Notify,
     state: Mutex<LinkState>,
@@ -83,13 +83,13 @@ impl Link {
             queue_frames: Semaphore::new(config.queue_frames_max.max(1) as usize),
             queue_bytes: Arc::new(Semaphore::new(config.queue_bytes_max as usize)),
             queue_bytes_max: config.queue_bytes_max,
-            progress,
+            progress: progress.clone(),
             handed_over: Notify::new(),
             state: Mutex::new(LinkState {
                 closed: None,
                 tasks: Vec::new(),
                 queue: VecDeque::new(),
-                free: Some(Writer::new(socket)),
+                free: Some(Writer::new(socket, progress)),
                 for_task: None,
             }),
         }
@@ -120,9 +120,20 @@ impl Link {
                 self.queue(frame);
             }
             Err(_) => {
-                tracing::trace!(peer = %self.peer, "the queue is full; a Goodbye was not sent");
+                tracing::trace!(peer = %self.peer, "the queue is full; a frame was not sent");
             }
         }
+    }
+
+    /// Takes a request out of the queue. Returns false if its transmission has begun.
+    pub(super) fn withdraw(&self, request_id: u64) -> bool {
+        let frame = {
+            let queue = &mut self.state.lock().queue;
+            let index = queue.iter().position(|it| it.request_id == request_id);
+            index.and_then(|index| queue.remove(index))
+        };
+        self.queue_frames.add_permits(frame.iter().count());
+        frame.is_some()
     }
 
     /// Queues a frame, and makes sure that it is written. The caller has a permit for it.
@@ -150,7 +161,7 @@ impl Link {
                 return;
             };
             writer = next;
-            if !writer.write_now(&self.progress) {
+            if !writer.write_now() {
                 break;
             }
         }
@@ -204,7 +215,7 @@ impl Link {
                     };
                     writer = fuller;
                 }
-                let written = writer.write(&self.env, stall, &self.progress).await;
+                let written = writer.write(&self.env, stall).await;
                 if let Err(reason) = written {
                     return reason;
                 }

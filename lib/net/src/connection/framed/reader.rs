@@ -10,6 +10,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use common::{buf::ProgramBuf, env::Env};
+use types::timeouts::PROGRESS_INTERVAL;
 
 use super::{CloseReason, Context, budget::Progress};
 use crate::{
@@ -33,7 +34,7 @@ pub(super) struct FrameReader {
     staged: Vec<u8>,
     start: usize,
     end: usize,
-    /// Counts the bytes of bodies and payload that are read.
+    /// Counts the bytes that are read.
     pub(super) progress: Arc<Progress>,
 }
 
@@ -71,6 +72,7 @@ impl FrameReader {
             if self.end == 0 {
                 return Err(CloseReason::PeerClosed);
             }
+            self.progress.moved(self.end);
         }
         let mut whole_by = None;
         while self.end - self.start < HEADER_LENGTH {
@@ -83,7 +85,9 @@ impl FrameReader {
             let left = whole_by
                 .get_or_insert(now + self.config.stall())
                 .saturating_duration_since(now);
-            self.end += read(&self.env, &mut self.socket, into, left).await?;
+            let count = read(&self.env, &mut self.socket, into, left).await?;
+            self.progress.moved(count);
+            self.end += count;
         }
         let mut bytes = [0; HEADER_LENGTH];
         bytes.copy_from_slice(&self.staged[self.start..self.start + HEADER_LENGTH]);
@@ -134,18 +138,20 @@ impl FrameReader {
             into.fill(part.start, &self.staged[self.start..self.start + staged]);
             (self.start, part.start) = (self.start + staged, part.start + staged);
         }
+        let mut stalled = Duration::ZERO;
         while !part.is_empty() {
             let (before, ms) = (part.start, self.config.stall_ms_max);
-            let landed = self
-                .env
-                .timeout(self.config.stall(), self.socket.land(into, &mut part))
-                .await;
+            let landing = self.socket.land(into, &mut part);
+            let landed = self.env.timeout(PROGRESS_INTERVAL, landing).await;
+            self.progress.moved(part.start - before);
+            stalled += PROGRESS_INTERVAL;
             match landed {
                 Ok(landed) => {
                     landed?;
                     break;
                 }
-                Err(_) if part.start > before => {}
+                Err(_) if part.start > before => stalled = Duration::ZERO,
+                Err(_) if stalled < self.config.stall() => {}
                 Err(_) => return Err(CloseReason::ReadStalled { ms }),
             }
         }

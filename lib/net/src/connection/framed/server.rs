@@ -31,7 +31,7 @@ use common::{
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     net::TcpListener,
-    sync::{Semaphore, oneshot, watch},
+    sync::{Notify, Semaphore, oneshot, watch},
 };
 use types::status::{Status, StatusCode};
 
@@ -44,6 +44,7 @@ use super::{
     greeting::{self, Greeted, Introduced, goodbye},
     handshakes::Handshakes,
     link::Link,
+    liveness,
     reader::FrameReader,
     record_close,
     writer::OutFrame,
@@ -347,6 +348,7 @@ impl FrameServer {
             memory,
             outstanding: Arc::new(Semaphore::new(outstanding as usize)),
             outstanding_max: outstanding,
+            watched: Notify::new(),
             asked: AtomicU64::new(0),
             payload: self.connections.payload.enter(id),
             replies,
@@ -360,6 +362,11 @@ impl FrameServer {
                 writing.link.close(&reason);
                 server.end_reader(id);
             }));
+        peer.link.adopt(
+            self.context
+                .env
+                .spawn_here("server-liveness", liveness::report(peer.clone())),
+        );
         if self.enter(&peer) {
             let reason = self.read_requests(&peer, &mut reader).await;
             peer.link.close(&reason);
@@ -434,7 +441,7 @@ impl FrameServer {
         let arrived = self.context.env.now();
         let deadline_ms = header.deadline_ms.min(REQUEST_MS_MAX);
         let deadline = arrived + Duration::from_millis(deadline_ms.into());
-        self.connections.note_request(peer);
+        self.connections.note_request(peer, &header);
         let is_crowded = peer.outstanding.available_permits() == 0;
         let outstanding = peer.outstanding.clone().acquire_owned().await;
         let mut reply_to = Box::new(FramedReply {

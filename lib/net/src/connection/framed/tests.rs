@@ -4,6 +4,7 @@
 mod hostile;
 mod limits;
 mod link;
+mod liveness;
 mod memory;
 mod peers;
 

@@ -3,6 +3,7 @@
 use std::{
     collections::VecDeque,
     io::{self, IoSlice},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -24,12 +25,16 @@ const SLICES_MAX: usize = 132;
 /// The most frames that are taken from the queue at once.
 const FRAME_BATCH: usize = 32;
 
+/// A batch of this size takes no more frames. Those in the queue can still be withdrawn.
+const BATCH_BYTES: usize = 1 << 20;
+
 /// What is sent instead of bytes of a program that may not be read any more. The frame has begun,
 /// and other calls need the connection.
 static ZEROS: [u8; 16 << 10] = [0; _];
 
 /// A frame to be written.
 pub(super) struct OutFrame {
+    pub(super) request_id: u64,
     header: [u8; HEADER_LENGTH],
     body: Vec<u8>,
     payload: Vec<SharedBuf>,
@@ -45,6 +50,7 @@ pub(super) struct OutFrame {
 impl OutFrame {
     pub(super) fn new(header: &Header, body: Vec<u8>, payload: Vec<SharedBuf>) -> Self {
         Self {
+            request_id: header.request_id,
             header: header.encode(),
             body,
             payload,
@@ -106,6 +112,7 @@ impl OutFrame {
 /// the socket.
 pub(super) struct Writer {
     socket: Box<dyn WriteHalf>,
+    progress: Arc<Progress>,
     batch: Vec<OutFrame>,
     /// The next byte of the batch to write.
     cursor: Cursor,
@@ -115,10 +122,19 @@ pub(super) struct Writer {
     failure: Option<io::Error>,
 }
 
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if self.progress.is_dead.load(Ordering::Relaxed) {
+            self.socket.reset();
+        }
+    }
+}
+
 impl Writer {
-    pub(super) fn new(socket: Box<dyn WriteHalf>) -> Self {
+    pub(super) fn new(socket: Box<dyn WriteHalf>, progress: Arc<Progress>) -> Self {
         Self {
             socket,
+            progress,
             batch: Vec::with_capacity(FRAME_BATCH),
             cursor: Cursor::default(),
             last: 0,
@@ -133,7 +149,14 @@ impl Writer {
 
     /// Adds frames from the queue to the batch. Returns how many.
     pub(super) fn take(&mut self, queue: &mut VecDeque<OutFrame>) -> usize {
-        let count = queue.len().min(FRAME_BATCH - self.batch.len());
+        let mut bytes = 0;
+        let has_room = |frame: &&OutFrame| {
+            let before = bytes;
+            bytes += frame.length();
+            before < BATCH_BYTES
+        };
+        let frames = self.batch.iter().chain(&*queue).take(FRAME_BATCH);
+        let count = frames.take_while(has_room).count() - self.batch.len();
         self.batch.extend(queue.drain(..count));
         count
     }
@@ -148,8 +171,8 @@ impl Writer {
     /// Writes what the kernel takes without waiting. Returns whether that was the rest of the
     /// batch. If it was not, the owner has to call `write`, which also returns the error of a write
     /// that failed here.
-    pub(super) fn write_now(&mut self, progress: &Progress) -> bool {
-        progress.begin();
+    pub(super) fn write_now(&mut self) -> bool {
+        self.progress.begin();
         loop {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let written = match gather(&self.batch, self.cursor, &mut slices) {
@@ -163,7 +186,7 @@ impl Writer {
                     return false;
                 }
                 Ok(written) => {
-                    progress.moved(written);
+                    self.progress.moved(written);
                     self.cursor = advance(&self.batch, self.cursor, written);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
@@ -173,7 +196,7 @@ impl Writer {
                 }
             }
         }
-        progress.end();
+        self.progress.end();
         self.last = self.batch.len();
         self.cursor = Cursor::default();
         for written in self.batch.drain(..).filter_map(|frame| frame.written) {
@@ -203,15 +226,10 @@ impl Writer {
     ///
     /// # Errors
     /// When the socket fails, or the peer reads nothing for the time `stall`.
-    pub(super) async fn write(
-        &mut self,
-        env: &Env,
-        stall: Duration,
-        progress: &Progress,
-    ) -> Result<(), CloseReason> {
+    pub(super) async fn write(&mut self, env: &Env, stall: Duration) -> Result<(), CloseReason> {
         // A socket that is always ready must not keep other tasks from running.
         consume_budget().await;
-        while self.failure.is_none() && !self.write_now(progress) {
+        while self.failure.is_none() && !self.write_now() {
             if self.failure.is_some() {
                 break;
             }

@@ -2,15 +2,16 @@
 //! connections end, and links fail in one direction. Everything is drawn from the caller's `Env`,
 //! so a seed repeats it.
 //!
-//! A lost message gives no error, as with a pulled cable: the caller waits until its deadline. A
-//! refused one fails at once, as with a route that the system knows to be unreachable.
+//! A lost message gives no error, as with a pulled cable: the caller waits until its deadline, or
+//! until it finds the connection dead. A refused one fails at once,
+//! as with a route that the system knows to be unreachable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use common::env::Env;
+use common::env::{Env, Instant};
 
 const THOUSAND: u64 = 1000;
 
@@ -27,6 +28,15 @@ pub struct LinkFaults {
     pub again_max: Duration,
     /// The connection ends. The caller learns it at once, but not whether the message has arrived.
     pub reset: u16,
+}
+
+/// The limits of one direction between two hosts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkLimits {
+    /// Payloads wait for each other. Other messages only take their own time.
+    pub bytes_per_second: Option<u64>,
+    /// Longer messages are lost, as with a wrong MTU.
+    pub packet_bytes_max: Option<usize>,
 }
 
 /// What callers notice when a host is removed.
@@ -59,6 +69,8 @@ pub(super) enum Fate {
 pub(super) enum Cut {
     Silent,
     Refused,
+    /// Only requests are lost.
+    Calls,
 }
 
 /// The state of a network's links.
@@ -67,6 +79,8 @@ pub(super) struct Faults {
     pub(super) links: LinkFaults,
     /// How messages fail that the first host sends to the second.
     pub(super) cut: BTreeMap<(String, String), Cut>,
+    /// The limits from the first host to the second, and when the last payload will have arrived.
+    pub(super) limits: BTreeMap<(String, String), (LinkLimits, Instant)>,
     pub(super) gone: BTreeSet<String>,
 }
 
@@ -75,11 +89,12 @@ impl Faults {
     pub(super) fn draw(&self, env: &Env, from: &str, to: &str, leg: Leg) -> (Fate, Duration) {
         if !self.cut.is_empty()
             && let Some(cut) = self.cut.get(&(from.to_owned(), to.to_owned()))
+            && (*cut, leg) != (Cut::Calls, Leg::Reply)
         {
             let fate = match (cut, leg) {
                 (Cut::Refused, Leg::Request) => Fate::Reset,
                 // Only the sender of a reply learns that it was refused.
-                (Cut::Refused, Leg::Reply) | (Cut::Silent, _) => Fate::Lost,
+                (Cut::Refused, Leg::Reply) | (Cut::Silent | Cut::Calls, _) => Fate::Lost,
             };
             return (fate, Duration::ZERO);
         }
@@ -104,6 +119,32 @@ impl Faults {
             Fate::Arrives
         };
         (fate, delay)
+    }
+
+    /// How long the bytes of a message take. `None` if it is too large.
+    pub(super) fn transmit(
+        &mut self,
+        now: Instant,
+        from: &str,
+        to: &str,
+        body: usize,
+        payload: usize,
+    ) -> Option<Duration> {
+        let mut links = self.limits.iter_mut();
+        let Some((_, (limits, free_at))) = links.find(|(link, _)| link.0 == from && link.1 == to)
+        else {
+            return Some(Duration::ZERO);
+        };
+        let bytes = Some(body + payload)
+            .filter(|bytes| limits.packet_bytes_max.is_none_or(|max| *bytes <= max))?;
+        let own = Duration::from_micros(
+            bytes as u64 * 1_000_000 / limits.bytes_per_second.unwrap_or(u64::MAX),
+        );
+        if payload == 0 {
+            return Some(own);
+        }
+        *free_at = now.max(*free_at) + own;
+        Some(*free_at - now)
     }
 
     /// How long after the first one a request arrives again. Half of them arrive at the same time,

@@ -106,7 +106,7 @@ impl World {
             targets: Vec::new(),
             routing_version: self.cluster.routing.version,
             resyncs: Vec::new(),
-            cut_off: Vec::new(),
+            probes: Vec::new(),
             cluster: None,
             principals: types::version::RoutingVersion(0),
             deleted: Vec::new(),

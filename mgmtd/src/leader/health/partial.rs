@@ -1,0 +1,149 @@
+//! The checks for parts that work only halfway, and for clients that wait (protocol GR7).
+
+use common::text::{self, some_of};
+use types::{health::Kind, id::NodeId, job::Scope};
+
+use super::{Judge, micros, name};
+use crate::leader::lease::{Evidence, Part, Verdict};
+
+const NETWORK: &str =
+    "check the firewall, the MTU and the port of the switch: penstock admin net check --help";
+
+/// What the manager does about a storage node or a disk.
+fn measure(verdict: &Verdict) -> String {
+    match (
+        verdict.probation.map(|it| text::duration(it.as_secs())),
+        verdict.since,
+    ) {
+        (None, _) => String::new(),
+        (Some(_), Some(_)) => ". It is set aside where other replicas can serve".to_owned(),
+        (Some(time), None) => {
+            format!(". That has ended, and it stays set aside for {time} from then")
+        }
+    }
+}
+
+impl Judge<'_> {
+    fn name_of(&self, id: NodeId) -> String {
+        self.cluster
+            .routing
+            .nodes
+            .get(&id)
+            .map_or_else(|| format!("node {id}"), name)
+    }
+
+    pub(super) fn partial_failures(&mut self) {
+        let mut cuts = Vec::new();
+        for (part, verdict) in &self.facts.verdicts.parts {
+            match *part {
+                Part::Node(node) => self.verdict(Scope::node(node), verdict),
+                Part::Disk(at) => self.verdict(Scope::disk(at.node, at.disk), verdict),
+                Part::Link(_, _) if verdict.since.is_none() => {}
+                Part::Link(from, to) => cuts.push(format!(
+                    "{} cannot reach {}",
+                    self.name_of(from),
+                    self.name_of(to)
+                )),
+            }
+        }
+        let (facts, mut stuck) = (self.facts, Vec::new());
+        let is_named = |id: &NodeId| {
+            facts.away.contains_key(id) || facts.verdicts.parts.contains_key(&Part::Node(*id))
+        };
+        for (client, waits) in &facts.waits {
+            let servers = waits.unreachable.iter().filter(|id| !is_named(id));
+            cuts.extend(
+                servers
+                    .map(|id| format!("the client `{client}` cannot reach {}", self.name_of(*id))),
+            );
+            stuck.extend(
+                waits
+                    .stuck
+                    .iter()
+                    .map(|what| format!("`{client}` has repeated {what}")),
+            );
+        }
+        if !cuts.is_empty() {
+            self.add(Kind::LinkCut, "links", some_of(cuts.into_iter()), NETWORK);
+        }
+        if !stuck.is_empty() {
+            let text = format!("programs wait: {}", some_of(stuck.into_iter()));
+            self.add(
+                Kind::RequestsStuck,
+                "clients",
+                text,
+                "see \"A job hangs\" in docs/operate/troubleshooting.md",
+            );
+        }
+    }
+
+    pub(super) fn packet_loss(&mut self) {
+        let lossy = self
+            .facts
+            .details
+            .iter()
+            .filter(|(_, it)| it.retransmitted > 10);
+        let named: Vec<_> = lossy
+            .map(|(id, it)| format!("{} % at {}", it.retransmitted / 10, self.name_of(*id)))
+            .collect();
+        if !named.is_empty() {
+            let text = format!(
+                "TCP retransmits many segments: {}",
+                some_of(named.into_iter())
+            );
+            self.add(
+                Kind::PacketLoss,
+                "links",
+                text,
+                "unless the links are saturated, check their cables and ports",
+            );
+        }
+    }
+
+    fn verdict(&mut self, scope: Scope, verdict: &Verdict) {
+        let (kind, what) = match verdict.evidence {
+            Evidence::Unreachable([one, other]) => (
+                Kind::NodeUnreachable,
+                format!("runs, but the probes of nodes {one} and {other} do not reach it"),
+            ),
+            Evidence::CannotReach([one, other]) => (
+                Kind::NodeUnreachable,
+                format!("runs, but its probes do not reach nodes {one} and {other}"),
+            ),
+            Evidence::Cut => return,
+            Evidence::Stalled => (
+                Kind::DiskStalled,
+                "completes no reads, or no writes".to_owned(),
+            ),
+            Evidence::Flapping => (
+                Kind::NodeFlapping,
+                "has stood still three times in ten minutes".to_owned(),
+            ),
+            Evidence::Slow { own, usual } => (
+                scope.disk.map_or(Kind::NodeSlow, |_| Kind::DiskSlow),
+                format!(
+                    "is slow: it takes {} where {} is typical",
+                    micros(own),
+                    micros(usual)
+                ),
+            ),
+        };
+        let remedy = match kind {
+            Kind::DiskStalled | Kind::DiskSlow => {
+                format!("look at `dmesg` there, or give it up: penstock admin disk drain {scope}")
+            }
+            Kind::NodeFlapping => "check whether its machine swaps or is overloaded".to_owned(),
+            _ => NETWORK.to_owned(),
+        };
+        let disk = scope
+            .disk
+            .map(|index| format!("disk {index} of "))
+            .unwrap_or_default();
+        let text = format!(
+            "{disk}{} {what}{}",
+            self.name_of(scope.node),
+            measure(verdict)
+        );
+        self.add(kind, format!("{} {scope}", scope.noun()), text, remedy);
+    }
+}

@@ -1,0 +1,302 @@
+//! Decides which parts are set aside, for how long, and which targets leave their chains for that
+//! (protocol GR4 to GR6).
+//!
+//! Invariant: a verdict never takes a serving target out. It only asks the target's node to do so,
+//! and only if a target without a verdict remains. So a wrong one costs speed, and no data.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use common::env::Instant;
+use types::{
+    chain::{Chain, ChainTarget},
+    id::{NodeId, TargetId},
+    node::NodeKind,
+    routing::RoutingInfo,
+};
+
+use super::{
+    evidence::{Evidence, Part},
+    heard::Heard,
+};
+use crate::state::command::Location;
+
+/// Evidence counts for this long, because it has gaps between two probes.
+const EVIDENCE_LASTS: Duration = Duration::from_secs(1);
+/// A chain goes on with a single target only if the other one has been broken for this long.
+const SINGLE_AFTER: Duration = Duration::from_secs(30);
+/// The first probation is multiplied by these for further verdicts,
+const PROBATIONS: [u32; 4] = [1, 4, 16, 60];
+/// until there was none for this long.
+const REMEMBERED: Duration = Duration::from_secs(3600);
+/// Beyond one node, at most a third of the disks are set aside as broken,
+const BROKEN_SHARE: usize = 3;
+/// and a twentieth as slow.
+const SLOW_SHARE: usize = 20;
+
+/// The judgement of one part.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Verdict {
+    pub(crate) evidence: Evidence,
+    /// Since when there has been such evidence. `None` during the probation.
+    pub(crate) since: Option<Instant>,
+    /// When there was evidence last.
+    seen: Instant,
+    /// How long after that the part returns. `None` if it is not set aside.
+    pub(crate) probation: Option<Duration>,
+}
+
+impl Verdict {
+    fn is_broken(&self) -> bool {
+        self.evidence.is_broken() && self.since.is_some()
+    }
+
+    /// A slow part shows nothing while it is not used, so it counts during its probation.
+    fn is_current(&self) -> bool {
+        self.since.is_some() || !self.evidence.is_broken()
+    }
+}
+
+/// The verdicts of this leader. The next one finds broken parts again in the first heartbeats.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Verdicts {
+    pub(crate) parts: BTreeMap<Part, Verdict>,
+    /// How often each part was set aside, and when last.
+    earlier: BTreeMap<Part, (usize, Instant)>,
+}
+
+impl Part {
+    fn is_on(self, node: NodeId) -> bool {
+        match self {
+            Self::Node(own) | Self::Disk(Location { node: own, .. }) => own == node,
+            Self::Link(from, to) => from == node || to == node,
+        }
+    }
+}
+
+impl Verdicts {
+    /// Forgets all about a server that was restarted, which is what operators do after a repair.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.parts.retain(|part, _| !part.is_on(node));
+        self.earlier.retain(|part, _| !part.is_on(node));
+    }
+
+    /// What the plans of chains depend on.
+    pub(super) fn summary(&self) -> impl Iterator<Item = impl PartialEq> {
+        self.parts
+            .iter()
+            .map(|(part, it)| (*part, it.since, it.probation))
+    }
+
+    /// Takes the present evidence.
+    pub(super) fn update(&mut self, now: Instant, found: BTreeMap<Part, Evidence>) {
+        for (part, evidence) in found {
+            let before = self
+                .parts
+                .get(&part)
+                .filter(|it| it.evidence.is_broken() == evidence.is_broken());
+            let (since, probation) = before.map_or((None, None), |it| (it.since, it.probation));
+            self.parts.insert(
+                part,
+                Verdict {
+                    evidence,
+                    since: since.or(Some(now)),
+                    seen: now,
+                    probation,
+                },
+            );
+        }
+        self.earlier.retain(|_, (_, at)| now < *at + REMEMBERED);
+        self.parts.retain(|_, it| {
+            it.since.take_if(|_| now >= it.seen + EVIDENCE_LASTS);
+            it.since.is_some() || now < it.seen + it.probation.unwrap_or_default()
+        });
+    }
+
+    /// Sets parts aside as far as the limits allow. A `first` probation of zero sets none aside.
+    pub(super) fn set_aside(
+        &mut self,
+        now: Instant,
+        first: Duration,
+        heard: &Heard,
+        routing: &RoutingInfo,
+    ) {
+        for (part, mut verdict) in self.parts.clone() {
+            let is_broken = verdict.evidence.is_broken();
+            if first.is_zero() {
+                verdict.probation = None;
+            } else if verdict.probation.is_none() && self.has_room(part, is_broken, heard, routing)
+            {
+                let (count, last) = self.earlier.entry(part).or_insert((0, now));
+                let step = (*count + usize::from(!is_broken)).min(PROBATIONS.len() - 1);
+                (*count, *last) = (*count + 1, now);
+                verdict.probation = Some(first * PROBATIONS[step]);
+                tracing::warn!(?part, evidence = ?verdict.evidence, "a part is set aside");
+            }
+            self.parts.insert(part, verdict);
+        }
+    }
+
+    fn has_room(&self, new: Part, is_broken: bool, heard: &Heard, routing: &RoutingInfo) -> bool {
+        let (Part::Node(node) | Part::Disk(Location { node, .. })) = new else {
+            return true;
+        };
+        let storage = routing
+            .nodes
+            .values()
+            .filter(|it| it.kind == NodeKind::Storage);
+        let alike = self.parts.iter().filter(|(_, it)| {
+            it.probation.is_some() && it.is_current() && it.evidence.is_broken() == is_broken
+        });
+        let disks = |part: &Part| match *part {
+            Part::Node(node) => heard.disks_of(node).len(),
+            Part::Disk(_) => 1,
+            Part::Link(..) => 0,
+        };
+        let mut aside = alike
+            .map(|(part, _)| part)
+            .chain([&new])
+            .filter(|part| disks(part) > 0);
+        let all: usize = storage.clone().map(|it| heard.disks_of(it.id).len()).sum();
+        let share = if is_broken { BROKEN_SHARE } else { SLOW_SHARE };
+        storage.clone().any(|it| it.id == node)
+            && (share * aside.clone().map(disks).sum::<usize>() <= all
+                || aside.all(|part| part.is_on(node)))
+    }
+
+    /// Whether a metadata server is broken, and another one could serve.
+    pub(crate) fn has_to_stand_by(&self, routing: &RoutingInfo, node: NodeId) -> bool {
+        let is_broken = |id| self.parts.contains_key(&Part::Node(id));
+        is_broken(node)
+            && routing
+                .metadata_servers_for(0)
+                .iter()
+                .any(|it| !is_broken(it.id))
+    }
+
+    /// The verdicts on the node and the disk of a target, and on the link to it `from` a server.
+    fn against(
+        &self,
+        routing: &RoutingInfo,
+        id: TargetId,
+        from: Option<NodeId>,
+    ) -> impl Iterator<Item = &Verdict> {
+        let parts = routing
+            .targets
+            .get(&id)
+            .into_iter()
+            .flat_map(move |target| {
+                let link = from.map(|from| Part::Link(from, target.node));
+                [Part::Node(target.node), Part::Disk(Location::of(target))]
+                    .into_iter()
+                    .chain(link)
+            });
+        parts.filter_map(|part| self.parts.get(&part))
+    }
+
+    /// Whether a disk or its node is set aside.
+    pub(crate) fn is_aside(&self, at: Location) -> bool {
+        [Part::Node(at.node), Part::Disk(at)].iter().any(|part| {
+            self.parts
+                .get(part)
+                .is_some_and(|it| it.probation.is_some())
+        })
+    }
+
+    /// Whether the node or the disk of a target is broken at present.
+    pub(crate) fn is_broken(&self, routing: &RoutingInfo, id: TargetId) -> bool {
+        self.against(routing, id, None).any(Verdict::is_broken)
+    }
+
+    /// The serving targets of a chain, each with the worst verdict against it.
+    fn serving(&self, routing: &RoutingInfo, chain: &Chain) -> Vec<(TargetId, Option<&Verdict>)> {
+        let mut from = only_writer(routing, chain);
+        let judged = chain.serving().map(|id| {
+            let from = std::mem::replace(&mut from, routing.targets.get(&id).map(|it| it.node));
+            let current = self.against(routing, id, from).filter(|it| it.is_current());
+            (
+                id,
+                current.max_by_key(|it| (it.probation.is_some(), it.is_broken())),
+            )
+        });
+        let mut judged: Vec<_> = judged.collect();
+        // If a target reaches neither of the next two, these would take turns behind it for ever.
+        for index in 2..judged.len() {
+            let nodes = [2, 1, 0].map(|back| routing.targets[&judged[index - back].0].node);
+            let cut = |to| {
+                self.parts
+                    .get(&Part::Link(nodes[0], to))
+                    .filter(|it| it.is_current())
+            };
+            if let Some(verdict) = cut(nodes[2]).and(cut(nodes[1])) {
+                judged[index - 2].1 = Some(verdict);
+                judged[index - 1]
+                    .1
+                    .take_if(|it| it.evidence == Evidence::Cut);
+            }
+        }
+        judged
+    }
+
+    /// Whether a target that does not serve must not be resynced. A chain with fewer than two good
+    /// targets takes each one that works at all.
+    pub(super) fn keeps_out(
+        &self,
+        routing: &RoutingInfo,
+        chain: &Chain,
+        member: &ChainTarget,
+    ) -> bool {
+        if self.parts.is_empty() || member.state.holds_everything() {
+            return false;
+        }
+        let Some(sender) = chain.last_serving().and_then(|id| routing.targets.get(&id)) else {
+            return false;
+        };
+        let good = || {
+            self.serving(routing, chain)
+                .iter()
+                .filter(|it| it.1.is_none())
+                .count()
+        };
+        self.against(routing, member.id, Some(sender.node))
+            .any(|it| it.is_broken() || it.probation.is_some() && good() > 1)
+    }
+
+    /// The serving target that has to leave a chain next, and from when on.
+    pub(super) fn next_to_leave(
+        &self,
+        routing: &RoutingInfo,
+        chain: &Chain,
+    ) -> Option<(TargetId, Instant)> {
+        if self.parts.is_empty() {
+            return None;
+        }
+        let serving = self.serving(routing, chain);
+        let good = serving
+            .iter()
+            .filter(|(_, verdict)| verdict.is_none())
+            .count();
+        serving.iter().find_map(|(id, verdict)| {
+            let verdict = verdict.filter(|it| it.probation.is_some())?;
+            let from = match (verdict.is_broken(), good, serving.len()) {
+                (_, 0, _) | (false, 1, _) => return None,
+                (true, _, 2) => verdict.since? + SINGLE_AFTER,
+                _ => verdict.seen,
+            };
+            Some((*id, from))
+        })
+    }
+}
+
+/// The metadata server, if it has no standby and this chain has its log (protocol GR12).
+fn only_writer(routing: &RoutingInfo, chain: &Chain) -> Option<NodeId> {
+    let mut logs = routing.stored.as_ref()?.files().skip(1);
+    logs.find(|log| {
+        log.layout
+            .chain_of(routing, 0)
+            .is_some_and(|it| it.id == chain.id)
+    })?;
+    let [only] = routing.metadata_servers_for(0)[..] else {
+        return None;
+    };
+    Some(only.id)
+}

@@ -1,0 +1,134 @@
+"""A protected cluster whose hosts are network namespaces on one bridge, and the means to break its parts."""
+
+import json
+import os
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+from suite import PROGRAM, admin, penstock, run, status, until, works
+
+COUNTS = {"mgmtd": 3, "meta": 2, "storage": 4, "gpu": 2}
+CHAINS = 8
+
+
+class Host:
+    def __init__(self, role, number, repairs):
+        self.role, self.name, self.repairs = role, f"{role}{number}", repairs
+        self.ip = f"10.78.{list(COUNTS).index(role) + 1}.{number}"
+        self.dir = Path(self.name).resolve()
+        self.enter = ["nsenter", f"--net=/run/netns/{self.name}"]
+        run("ip", "netns", "add", self.name)
+        run("ip", "link", "add", self.name, "type", "veth", "peer", "name", "eth0", "netns", self.name)
+        run("ip", "link", "set", self.name, "master", "switch", "up")
+        run(*self.enter, "sh", "-ec", f"ip link set lo up; ip link set eth0 up; ip addr add {self.ip}/16 dev eth0")
+
+    def start(self, *words, token=None):
+        with open(f"{self.name}.log", "a") as log:
+            environment = os.environ | ({"PENSTOCK_JOIN": token} if token else {})
+            self.process = subprocess.Popen([*self.enter, PROGRAM, *words], env=environment, stdout=log, stderr=log)
+
+    def limit(self, megabits):
+        """Limits both directions of the link."""
+        bucket = ["root", "tbf", "rate", f"{megabits}mbit", "burst", "16k", "latency", "100ms"]
+        for place, device in ([], self.name), (self.enter, "eth0"):
+            run(*place, "tc", "qdisc", "add", "dev", device, *bucket)
+            self.repairs.callback(run, *place, "tc", "qdisc", "del", "dev", device, "root")
+
+    def traffic(self):
+        """The bytes that the host has sent and received."""
+        port = json.loads(run("ip", "-json", "-stats", "link", "show", self.name))[0]["stats64"]
+        return port["rx"]["bytes"], port["tx"]["bytes"]
+
+    def make_disk(self):
+        self.disk = Path(f"{self.name}-disk").resolve()
+        self.disk.mkdir()
+        run("truncate", "-s", "4G", f"{self.disk}.img")
+        run("mkfs.ext4", "-q", f"{self.disk}.img")
+        run("mount", "-o", "loop,noinit_itable", f"{self.disk}.img", self.disk)
+
+    def freeze(self):
+        """Writes to its disk hang."""
+        assert self.disk.is_mount()
+        self.repairs.callback(run, "fsfreeze", "--unfreeze", self.disk)
+        run("fsfreeze", "--freeze", self.disk)
+
+
+class World:
+    """Each fault lasts until `repairs` is closed."""
+
+    def __init__(self):
+        self.repairs = ExitStack()
+        run("mount", "-t", "tmpfs", "tmpfs", "/run")
+        run("sh", "-ec", "ip link add switch type bridge; ip link set switch up; ip addr add 10.78.0.1/16 dev switch")
+        run("nft", "add table bridge faults; add chain bridge faults lost { type filter hook forward priority 0; }")
+        hosts = ([Host(role, number + 1, self.repairs) for number in range(count)] for role, count in COUNTS.items())
+        self.managers, self.metas, self.storage, self.mounts = hosts
+        self.start_servers()
+        admin("chain", "create", "--replicas", 3, "--count", CHAINS)
+        admin("chain", "create", "--code", "2+1", "--table", 2, "--count", 4)
+        self.until_healthy()
+        for host in self.mounts:
+            host.dir.mkdir()
+            token = admin("access", "invite", "client", "--name", host.name, "--keep-root")["token"]
+            host.start("mount", host.dir, "--foreground", "--cluster", f"{host.dir}.toml", token=token)
+            until("the mount", host.dir.is_mount)
+
+    def start_servers(self):
+        first, *others = self.managers + self.storage + self.metas
+        first.start("mgmtd", "--data", first.dir, "--name", first.name, "--listen", f"{first.ip}:7400", "--bootstrap")
+        os.environ["PENSTOCK_CLUSTER"] = str(first.dir / "admin.toml")
+        until("the first manager", lambda: works("admin", "node", "list"), pause=0.1)
+        for host in others:
+            options = ["--data", host.dir, "--name", host.name]
+            if host.role == "storage":
+                host.make_disk()
+                options += ["--disk", host.disk]
+            host.start(host.role, *options, token=admin("access", "invite", host.role)["token"])
+        for host in self.managers + self.storage:
+            until(host.name, lambda: self.id_of(host), pause=0.2)
+
+    def id_of(self, host):
+        return next((it["id"] for it in admin("node", "list") if it["addresses"][0].startswith(f"{host.ip}:")), None)
+
+    def leader(self):
+        address = next(it["address"] for it in admin("manager", "list") if it["part"] == "leader")
+        return next(host for host in self.managers if address.startswith(f"{host.ip}:"))
+
+    def serving_meta(self):
+        serving = next(it["node"] for it in json.loads(status("--json"))["metadata_servers"] if not it["stands_by"])
+        return next(host for host in self.metas if self.id_of(host) == serving)
+
+    def chain(self):
+        """The hosts of the first chain, from its head on."""
+        hosts = {self.id_of(host): host for host in self.storage}
+        return [hosts[it["node"]] for it in admin("chain", "list")[0]["targets"]]
+
+    def problems(self):
+        checks = json.loads(status("--json") or '{"checks": [{"id": "silent", "severity": "error", "text": ""}]}')["checks"]
+        return [f"{it['id']}: {it['text']}" for it in checks if it["severity"] != "note"]
+
+    def until_healthy(self):
+        try:
+            until("a healthy cluster", lambda: not self.problems(), limit=150, pause=0.5)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {self.problems()}") from None
+
+    def drop(self, *matches):
+        """The switch loses the packets that match these expressions of nft(8). The suite itself still reaches all hosts."""
+        self.repairs.callback(run, "nft", "flush chain bridge faults lost")
+        run("nft", "; ".join(f"add rule bridge faults lost {it} drop" for it in matches))
+
+    def cut(self, one, *others):
+        for other in others:
+            self.drop(f"ip saddr {one.ip} ip daddr {other.ip}", f"ip saddr {other.ip} ip daddr {one.ip}")
+
+    def deafen(self, host):
+        self.drop(f"ip daddr {host.ip} tcp dport 7400-7403")
+
+    def drop_large_packets(self, host):
+        self.drop(f"ip saddr {host.ip} ip length > 1400", f"ip daddr {host.ip} ip length > 1400")
+
+    def code(self, directory):
+        penstock("fileset", "set", directory, "--table", 2, "--after", "1s")
+        until("the conversion", lambda: "MiB converted, 0 B waiting" in penstock("fileset", "show", directory), pause=0.5)
