@@ -88,7 +88,7 @@ pub struct FirstPrincipal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftTimes {
-    /// The leader sends heartbeats at an interval of 3/2 of this.
+    /// The leader sends heartbeats at this interval.
     pub heartbeat_ms: u64,
     /// Shortest time without a heartbeat after which a member starts an election.
     pub election_ms_min: u64,
@@ -128,8 +128,8 @@ impl Default for MgmtdConfig {
 
 impl Default for RaftTimes {
     fn default() -> Self {
-        // After a leader is killed, a new one is elected within 400 + 400 + 225 ms. A split vote
-        // adds 625 ms.
+        // After a leader is killed, an election begins within 400 + 400 ms. Its rounds, with the
+        // pre-vote, may take 3/2 heartbeats.
         Self {
             heartbeat_ms: 150,
             election_ms_min: 250,

@@ -65,9 +65,11 @@ mod policy;
 mod recover;
 mod renewal;
 mod settings;
+mod yielding;
 
 pub(crate) use access::{check_node, check_sender};
 pub(crate) use distrust::Paced;
+pub(crate) use yielding::SURVEYED_MAX;
 
 /// The longest time that a watch waits. Then the caller asks again.
 const WATCH_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -113,6 +115,8 @@ pub(crate) struct Manager {
     memory: Mutex<Option<Memory>>,
     /// The leader has answered that this member was removed.
     removed: AtomicBool,
+    /// When this manager last named a successor.
+    yielded: Mutex<Option<Instant>>,
     /// Signals the leader's loop that there is news.
     news: Notify,
     /// Replies with maps are made one at a time, so that a thousand of them do not get ahead of all
@@ -147,6 +151,8 @@ pub(crate) struct Memory {
     compared: BTreeSet<NodeId>,
     /// Set for the rest of the term if a node has a map from which it does not.
     behind: Option<Behind>,
+    /// When the followers were asked about silent storage nodes, and how many were silent.
+    surveyed: Option<(Instant, usize)>,
     /// It has a lock of its own, because it is used while all targets are looked at.
     timers: Arc<Mutex<Timers>>,
     deletions: Deletions,
@@ -178,6 +184,7 @@ impl Manager {
             obstacle: Obstacle::default(),
             memory: Mutex::default(),
             removed: AtomicBool::new(false),
+            yielded: Mutex::default(),
             news: Notify::new(),
             making_reply: tokio::sync::Mutex::default(),
             creating: tokio::sync::Mutex::default(),
@@ -282,6 +289,7 @@ impl Manager {
             secret: None,
             compared: BTreeSet::new(),
             behind: None,
+            surveyed: None,
             timers: Arc::default(),
             deletions: Deletions::default(),
             view: Arc::default(),
@@ -313,7 +321,7 @@ impl Manager {
         self.member.propose(command, deadline).await
     }
 
-    fn not_leader(&self) -> Status {
+    pub(crate) fn not_leader(&self) -> Status {
         if self.member.believes_to_lead() {
             let message = "this manager was elected, but a majority has not confirmed that lately";
             return Status::new(StatusCode::NotLeader, message);

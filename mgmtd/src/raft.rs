@@ -6,7 +6,7 @@
 //! other member learns of them. `snapshot_store` stores the state after some entry, so that older
 //! entries can be removed. The state itself is in memory. At the start it is rebuilt from both.
 
-use std::{collections::BTreeMap, io, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fmt, io, path::Path, sync::Arc, time::Duration};
 
 use common::{
     collect::CollectTree as _,
@@ -14,8 +14,11 @@ use common::{
     sync::Mutex,
 };
 use openraft::{
-    BasicNode, Config, Raft, ServerState, SnapshotPolicy,
-    error::{InitializeError, RaftError},
+    BasicNode, Config, ReadPolicy, ServerState, SnapshotPolicy,
+    async_runtime::WatchReceiver as _,
+    errors::{InitializeError, RaftError},
+    impls::leader_id_adv::LeaderId,
+    type_config::alias,
 };
 use tokio::sync::watch;
 use types::{
@@ -30,9 +33,7 @@ use crate::{
     config::RaftTimes,
     leader::history::History,
     raft::{
-        log_store::LogStore,
-        network::{Inbox, Network},
-        snapshot_store::SnapshotStore,
+        inbox::Inbox, log_store::LogStore, network::Network, snapshot_store::SnapshotStore,
         state_machine::StateMachine,
     },
     state::{
@@ -46,6 +47,7 @@ pub mod fuzzing;
 mod guard;
 #[cfg(test)]
 mod hostile;
+mod inbox;
 pub(crate) mod leadership;
 mod log_file;
 mod log_store;
@@ -62,7 +64,7 @@ mod suite;
 mod tests;
 
 pub(crate) use members::Members;
-pub(crate) use network::{Peer, Peers, RaftMethod};
+pub(crate) use network::{CONNECT_LIMIT, Peer, Peers, RaftMethod};
 pub use runtime::fix_randomness;
 
 openraft::declare_raft_types!(
@@ -72,10 +74,21 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = u64,
         Node = BasicNode,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = io::Cursor<Vec<u8>>,
         AsyncRuntime = runtime::Runtime,
 );
+
+type Raft = openraft::Raft<TypeConfig, StateMachine>;
+type LogId = alias::LogIdOf<TypeConfig>;
+type Vote = alias::VoteOf<TypeConfig>;
+type Entry = alias::EntryOf<TypeConfig>;
+type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+
+/// openraft needs this for its log messages. A whole command would be too long for them.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a command")
+    }
+}
 
 /// Why a member does not start.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +116,9 @@ pub(crate) struct Term(pub(crate) u64);
 pub(crate) struct RaftMember {
     env: Env,
     id: NodeId,
-    raft: Raft<TypeConfig>,
+    raft: Raft,
+    /// A leader that was not heard for this long counts as lost.
+    silence_max: Duration,
     inbox: Inbox,
     network: Network,
     cluster: watch::Receiver<Arc<Cluster>>,
@@ -123,7 +138,7 @@ impl RaftMember {
         times: &RaftTimes,
     ) -> Result<Self, RaftStartError> {
         let snapshots = SnapshotStore::open(env, dir).await?;
-        let state_machine = StateMachine::open(env, snapshots).await?;
+        let state_machine = StateMachine::open(snapshots).await?;
         let cluster = state_machine.subscribe();
         let history = state_machine.history();
         let log = LogStore::open(env, dir).await?;
@@ -141,7 +156,8 @@ impl RaftMember {
         Ok(Self {
             env: env.clone(),
             id,
-            inbox: Inbox::new(u64::from(id.0), raft.clone(), log),
+            inbox: Inbox::new(u64::from(id.0), raft.clone(), log, network.clone()),
+            silence_max: Duration::from_millis(times.election_ms_max) * 2,
             network,
             raft,
             cluster,
@@ -175,18 +191,6 @@ impl RaftMember {
         }
     }
 
-    /// Starts an election at once if this is the only member: it need not wait for a timeout.
-    ///
-    /// # Errors
-    /// Core when openraft has stopped.
-    pub(crate) async fn resume(&self) -> Result<(), RaftStartError> {
-        let members = self.members();
-        if members.voters.len() == 1 && members.voters.contains_key(&self.id) {
-            self.raft.trigger().elect().await.map_err(core_error)?;
-        }
-        Ok(())
-    }
-
     /// Puts a command into the log. Returns once it is durable on a majority and applied here.
     ///
     /// # Errors
@@ -216,13 +220,28 @@ impl RaftMember {
     /// before is applied here. The answer is valid for the time of the question, not for the time
     /// of the answer.
     pub(crate) async fn confirm(&self) -> Option<Term> {
-        match self.raft.ensure_linearizable().await {
+        match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             // The log id is that of the leader's first entry in its term, or of a later one.
-            Ok(read_at) => read_at.map(|id| Term(id.leader_id.term)),
+            Ok(read_at) => {
+                self.inbox.note_leader();
+                Some(Term(read_at.log_id().leader_id.term))
+            }
             Err(error) => {
                 tracing::debug!(%error, "leadership is not confirmed");
                 None
             }
+        }
+    }
+
+    /// Ends the term of this leader. If the successor does not take over, there is an election.
+    pub(crate) async fn transfer(&self, successor: NodeId) {
+        if let Err(error) = self
+            .raft
+            .trigger()
+            .transfer_leader(u64::from(successor.0))
+            .await
+        {
+            tracing::debug!(%error, "leadership is not transferred");
         }
     }
 
@@ -233,29 +252,39 @@ impl RaftMember {
 
     /// Returns whether this member believes that it leads.
     pub(crate) fn believes_to_lead(&self) -> bool {
-        self.raft.server_metrics().borrow().state == ServerState::Leader
+        self.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Returns the leader that this member knows.
+    /// Returns the leader that this member hears.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let leader = self.raft.server_metrics().borrow().current_leader?;
+        self.last_leader()
+            .filter(|id| *id == self.id || self.inbox.without_leader() < self.silence_max)
+    }
+
+    /// Also returns a silent leader, until an election begins. A member that was removed gets no
+    /// more messages, but can still ask that leader.
+    pub(crate) fn last_leader(&self) -> Option<NodeId> {
+        let leader = self.raft.server_metrics().borrow_watched().current_leader?;
         u32::try_from(leader).ok().map(NodeId)
     }
 
     /// Returns why openraft has stopped, if it has.
     pub(crate) fn failure(&self) -> Option<String> {
         let metrics = self.raft.metrics();
-        let state = &metrics.borrow().running_state;
+        let state = &metrics.borrow_watched().running_state;
         state.as_ref().err().map(ToString::to_string)
     }
 
     /// Waits until the role of this member, or its leader, may have changed.
     pub(crate) fn role_changes(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut metrics = self.raft.server_metrics();
-        metrics.mark_unchanged();
+        let env = self.env.clone();
+        drop(metrics.borrow_and_update());
         async move {
-            // An error means that openraft has stopped, which is a change as well.
-            let _gone = metrics.changed().await.is_err();
+            // openraft has stopped, which is a change as well. Callers must not spin on it.
+            if metrics.changed().await.is_err() {
+                env.sleep(Duration::from_millis(100)).await;
+            }
         }
     }
 
@@ -309,6 +338,10 @@ pub(crate) fn not_leader(leader: Option<String>) -> Status {
     }
 }
 
+fn entry_id(term: u64, node_id: u64, index: u64) -> LogId {
+    LogId::new(LeaderId { term, node_id }, index)
+}
+
 fn core_error(error: impl ToString) -> RaftStartError {
     RaftStartError::Core {
         reason: error.to_string(),
@@ -324,12 +357,15 @@ fn core_config(times: &RaftTimes) -> Result<Config, RaftStartError> {
         install_snapshot_timeout: times.snapshot_ms,
         // An entry has at most about 100 KiB, so a batch stays far below the largest frame.
         max_payload_entries: 64,
-        // The parts of a snapshot also stay far below the largest frame.
-        snapshot_max_chunk_size: 1 << 20,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(times.snapshot_entries),
         max_in_snapshot_log_to_keep: times.snapshot_entries / 2,
         replication_lag_threshold: times.snapshot_entries * 2,
         purge_batch_size: (times.snapshot_entries / 4).max(1),
+        enable_pre_vote: Some(true),
+        // Otherwise a leader that restarts would skip the pre-vote.
+        enable_leader_restore: Some(false),
+        // A member that denies entries which it has confirmed gets them again.
+        allow_log_reversion: Some(true),
         ..Config::default()
     };
     config.validate().map_err(core_error)

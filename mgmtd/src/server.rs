@@ -7,6 +7,7 @@ pub(crate) mod access_list;
 pub(crate) mod audit;
 pub(crate) mod heartbeat;
 pub(crate) mod page;
+mod pass_on;
 pub(crate) mod readiness;
 mod recover;
 mod reports;
@@ -40,7 +41,7 @@ use crate::{
     config::MgmtdConfig,
     manager::{Manager, ManagerTimes, bootstrap::Bootstrap, keeper},
     raft::{
-        Peers, RaftMember, RaftStartError, leadership,
+        RaftMember, RaftStartError, leadership,
         leadership::Leadership,
         membership::{Membership, MembershipError},
     },
@@ -124,7 +125,7 @@ pub fn serve_on(
             members.clone(),
             membership.clone(),
         );
-        let peers: Arc<dyn Peers> = Arc::new(peers);
+        let peers = Arc::new(peers);
         let dir = membership.path();
         let member = RaftMember::start(&env, own, dir, peers.clone(), &config.raft).await?;
         let member = Arc::new(member);
@@ -224,7 +225,7 @@ struct Parts {
     membership: Arc<Membership>,
     manager: Arc<Manager>,
     member: Arc<RaftMember>,
-    peers: Arc<dyn Peers>,
+    peers: Arc<NetPeers>,
     leadership: Leadership,
     shutdown: Shutdown,
 }
@@ -260,7 +261,11 @@ impl Parts {
         if let Some(access) = &self.access {
             access.update(&self.member.cluster(), &Principals::new());
         }
-        let routes = service::routes(&self.manager, &self.member, &self.membership);
+        let direct = || service::routes(&self.manager, &self.member, &self.membership);
+        let passing = pass_on::routes(&self.env, &self.manager, &self.member, endpoint, direct());
+        let routes = direct()
+            .merge(passing)
+            .merge(service::survey_routes(&self.member, &self.peers));
         let mut starting = Starting::listen(
             &self.env,
             endpoint,
@@ -272,9 +277,7 @@ impl Parts {
         .await?;
         members.entry(own).or_insert_with(|| starting.address());
         self.manager.set_configured(members.clone());
-        if is_initialized {
-            self.member.resume().await?;
-        } else if config.bootstrap {
+        if !is_initialized && config.bootstrap {
             let cluster = cluster.unwrap_or_else(|| ClusterId(self.env.random_u128()));
             self.create_cluster(&mut starting, cluster, members);
         }
@@ -374,6 +377,7 @@ impl Parts {
         let keeping = keeper::keep(env.clone(), manager.clone(), leadership.clone(), signal());
         starting.spawn("mgmtd-keeper", keeping);
         starting.spawn("mgmtd-scheduler", manager.clone().schedule(signal()));
+        starting.spawn("mgmtd-yielding", manager.clone().yield_when_deaf(signal()));
         let updating = readiness::update(
             env.clone(),
             manager,

@@ -17,10 +17,15 @@ use common::{
     shutdown::Shutdown,
     sync::Mutex,
 };
-use mgmtd::{MgmtdConfig, Running, ServeError};
-use net::{Endpoint, MemNetwork, NetConfig, Transports};
+use discovery::MgmtdClient;
+use mgmtd::{FirstPrincipal, MgmtdConfig, Running, ServeError};
+use net::{
+    Endpoint, MemNetwork, NetConfig, Transports,
+    protection::{Afterwards, Protection, SecretKey},
+};
 use tempfile::TempDir;
 use types::{
+    access::{PublicKey, Role},
     chain::Chain,
     envelope::RequestFields,
     extension::Extensions,
@@ -49,6 +54,7 @@ pub(crate) struct Group {
     pub(crate) network: MemNetwork,
     dir: TempDir,
     size: u32,
+    is_protected: bool,
     snapshot_entries: u64,
     running: BTreeMap<u32, (Running, Shutdown)>,
     pub(crate) caller: Arc<Asker>,
@@ -64,7 +70,17 @@ pub(crate) struct Asker {
 }
 
 pub(crate) fn address(index: u32) -> String {
-    format!("mem://manager-{index}")
+    format!("mem://{}", host(index))
+}
+
+pub(crate) fn host(index: u32) -> String {
+    format!("manager-{index}")
+}
+
+/// The key of a host in a protected cluster.
+pub(crate) fn key(host: &str) -> SecretKey {
+    let bytes = format!("{host:32}").into_bytes().try_into().unwrap();
+    PublicKey(bytes).to_string().parse().unwrap()
 }
 
 pub(crate) fn manager_id(index: u32) -> NodeId {
@@ -76,8 +92,10 @@ pub(crate) fn pauses() -> Backoff {
     Backoff::new(Duration::from_millis(1), Duration::from_millis(50))
 }
 
-fn endpoint(env: &Env, network: &MemNetwork) -> Endpoint {
-    let transports = Transports::with_mem(network.clone());
+fn endpoint(env: &Env, network: &MemNetwork, host: &str, is_protected: bool) -> Endpoint {
+    let protection =
+        is_protected.then(|| Protection::new(&key(host), Afterwards::Encrypted).unwrap());
+    let transports = Transports::with_mem(network.at(host)).protected(protection);
     Endpoint::new(env, transports, BufPool::new(1 << 20), NetConfig::default())
 }
 
@@ -87,11 +105,20 @@ impl Group {
     }
 
     pub(crate) async fn start_with(size: u32, snapshot_entries: u64) -> Self {
+        Self::build(size, snapshot_entries, false).await
+    }
+
+    pub(crate) async fn start_protected(size: u32) -> Self {
+        Self::build(size, 1000, true).await
+    }
+
+    async fn build(size: u32, snapshot_entries: u64, is_protected: bool) -> Self {
+        mgmtd::fix_randomness(11);
         let env = Env::seeded(11);
         let network = MemNetwork::new();
         let caller = Arc::new(Asker {
             env: env.clone(),
-            endpoint: endpoint(&env, &network),
+            endpoint: endpoint(&env, &network, "admin", is_protected),
             addresses: (0..size.max(4)).map(address).collect(),
             leader: Mutex::default(),
             next_request: AtomicU64::new(1),
@@ -101,6 +128,7 @@ impl Group {
             network,
             dir: tempfile::tempdir().unwrap(),
             size,
+            is_protected,
             snapshot_entries,
             running: BTreeMap::new(),
             caller,
@@ -115,7 +143,7 @@ impl Group {
     }
 
     pub(crate) fn config(&self, index: u32) -> MgmtdConfig {
-        let members = (0..self.size).map(|i| ((FIRST + i).to_string(), address(i)));
+        let members = (0..self.size).map(|i| ((FIRST + i).to_string(), self.listed(i)));
         let mut config = MgmtdConfig {
             node_id: FIRST + index,
             listen: address(index),
@@ -129,7 +157,40 @@ impl Group {
             ..MgmtdConfig::default()
         };
         config.raft.snapshot_entries = self.snapshot_entries;
+        if self.is_protected {
+            let admin = FirstPrincipal {
+                name: "admin".to_owned(),
+                role: Role::Admin,
+                node: None,
+            };
+            config
+                .access
+                .insert(key("admin").public().unwrap().to_string(), admin);
+        }
         config
+    }
+
+    /// The address of a manager as the others know it.
+    pub(crate) fn listed(&self, index: u32) -> String {
+        if self.is_protected {
+            format!("{}#{}", address(index), key(&host(index)).public().unwrap())
+        } else {
+            address(index)
+        }
+    }
+
+    pub(crate) fn endpoint(&self, host: &str) -> Endpoint {
+        endpoint(&self.env, &self.network, host, self.is_protected)
+    }
+
+    /// The client that mounts and servers use, on this host.
+    pub(crate) fn client(&self, host: &str) -> MgmtdClient {
+        let (endpoint, managers) = (
+            self.endpoint(host),
+            (0..self.size).map(|it| self.listed(it)),
+        );
+        let id = endpoint.new_client_id();
+        MgmtdClient::new(&self.env, endpoint, managers.collect(), id)
     }
 
     pub(crate) fn data(&self, index: u32) -> PathBuf {
@@ -165,7 +226,7 @@ impl Group {
 
     async fn start_as(&mut self, index: u32, config: MgmtdConfig) -> Result<(), ServeError> {
         let shutdown = Shutdown::new();
-        let endpoint = endpoint(&self.env, &self.network);
+        let endpoint = self.endpoint(&host(index));
         let env = self.env.clone();
         let started = mgmtd::serve_on(config, env, endpoint, shutdown.clone()).await?;
         self.running.insert(index, (started, shutdown));
@@ -231,7 +292,9 @@ impl Group {
         self.caller.routing().await;
         let leader = self.caller.leader.lock().clone().unwrap();
         let mut running = self.running.keys().copied();
-        running.find(|index| address(*index) == leader).unwrap()
+        running
+            .find(|index| leader.starts_with(&address(*index)))
+            .unwrap()
     }
 
     pub(crate) async fn create_chains(

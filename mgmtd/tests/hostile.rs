@@ -207,7 +207,7 @@ fn operators_cases() -> Vec<Case> {
 
 /// Unknown methods, and the messages between the managers, from a caller that is not one.
 fn foreign() -> Vec<Case> {
-    let raft = (0..5).map(|method| (Service::Raft as u16, method));
+    let raft = (0..10).map(|method| (Service::Raft as u16, method));
     let others = [
         (Service::Mgmtd as u16, 999),
         (Service::Storage as u16, 1),

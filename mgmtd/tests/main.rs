@@ -5,6 +5,8 @@
 )]
 
 mod cluster;
+mod cuts;
+mod detours;
 mod failover;
 mod group;
 mod hostile;

@@ -4,12 +4,15 @@
 //! keeps working after all managers of its configuration have been replaced. A member that is not
 //! the leader returns the address of the leader if it knows it. If a member does not answer, the
 //! client asks the next one. It retries only after failures that another member may not have.
+//!
+//! If a member names a leader that has just not answered, requests take a detour through that
+//! member, until the leader answers a probe (protocol GR13).
 
 use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -30,7 +33,11 @@ use types::{
     id::{ClientId, ClusterId, RequestId},
     node::{Node, NodeStatus},
     routing::RoutingInfo,
-    rpc::{Caller, Rpc, access::PrincipalList, mgmtd::HeartbeatReply},
+    rpc::{
+        Caller, Rpc,
+        access::PrincipalList,
+        mgmtd::{HeartbeatReply, PASSED_ON, PassOn, PassOnRequest},
+    },
     status::{Detail, Status, StatusCode},
     user::Identity,
 };
@@ -42,6 +49,8 @@ use crate::{cluster_config::ClusterConfig, metrics, session_clock::SessionClock}
 pub(crate) const LISTED_LIMIT: Duration = Duration::from_secs(3);
 /// Another member is asked after this long without an answer.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
+/// During a detour, the leader is probed at most once in this time, and for this long.
+const PROBE_TIME: Duration = Duration::from_secs(1);
 
 /// Sends requests to the leader of the managers, and finds the next leader when it changes. Cheap
 /// to clone.
@@ -53,6 +62,7 @@ struct ManagerChoice {
     env: Env,
     client: ClientId,
     next_request: AtomicU64,
+    takes_detours: AtomicBool,
     choice: Mutex<Choice>,
     session: SessionClock,
     /// See `HeartbeatReply::is_set_aside`.
@@ -74,6 +84,12 @@ struct Choice {
     leader: Option<String>,
     /// The index of the member to ask when the leader is not known.
     next: usize,
+    /// The members that have not answered since the last direct success.
+    silent: BTreeSet<String>,
+    /// The member that has named the leader.
+    named_by: Option<String>,
+    /// When a silent leader was last probed.
+    probed: Option<Instant>,
 }
 
 impl MgmtdClient {
@@ -100,6 +116,7 @@ impl MgmtdClient {
             }),
             client,
             next_request: AtomicU64::new(1),
+            takes_detours: AtomicBool::new(true),
             session: SessionClock::default(),
             is_set_aside: watch::Sender::default(),
             list: watch::Sender::default(),
@@ -112,6 +129,10 @@ impl MgmtdClient {
     #[must_use]
     pub fn for_heartbeats(&self) -> Self {
         Self(self.0.clone(), self.1.for_heartbeats())
+    }
+
+    pub(crate) fn forbid_detours(&self) {
+        self.0.takes_detours.store(false, Ordering::Relaxed);
     }
 
     /// The session of this client with the managers.
@@ -261,9 +282,7 @@ impl MgmtdClient {
         loop {
             let address = shared.address()?;
             let until = (shared.env.now() + attempt).min(deadline);
-            let bulk = Bulk::default();
-            let asked = self.1.call_encoded(&address, &caller, request, bulk, until);
-            let status = match asked.await.result {
+            let status = match self.ask(&address, &caller, request, until).await {
                 Ok(response) => {
                     let mut choice = shared.choice.lock();
                     if choice.is_usable(&address) {
@@ -299,6 +318,67 @@ impl MgmtdClient {
                 shared.env.sleep(pause).await;
             }
         }
+    }
+
+    /// Makes one attempt at a member, directly or through another one.
+    async fn ask(
+        &self,
+        address: &str,
+        caller: &Caller,
+        request: &EncodedRequest,
+        until: Instant,
+    ) -> Result<Bytes, Status> {
+        if let Some(follower) = self.detour(address, request.method) {
+            let request = PassOnRequest {
+                leader: address.to_owned(),
+                method: request.method,
+                body: request.body.clone(),
+            };
+            let answer = self
+                .1
+                .ask::<PassOn>(&follower, caller, &request, until)
+                .await;
+            return answer.map(Bytes::from);
+        }
+        let asked = self
+            .1
+            .call_encoded(address, caller, request, Bulk::default(), until);
+        let answer = asked.await.result;
+        let silent = &mut self.0.choice.lock().silent;
+        match answer.as_ref().map_err(|status| status.code) {
+            Ok(_) => silent.clear(),
+            Err(StatusCode::Unreachable | StatusCode::DeadlineExceeded) => {
+                silent.insert(address.to_owned());
+            }
+            Err(_) => {
+                silent.remove(address);
+            }
+        }
+        answer
+    }
+
+    /// Returns the member through which a silent leader is asked, and probes that leader meanwhile.
+    fn detour(&self, address: &str, method: u16) -> Option<String> {
+        let (mut choice, now) = (self.0.choice.lock(), self.0.env.now());
+        let is_needed =
+            choice.leader.as_deref() == Some(address) && choice.silent.contains(address);
+        if !is_needed
+            || !PASSED_ON.contains(&method)
+            || !self.0.takes_detours.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        if choice.probed.is_none_or(|at| now >= at + PROBE_TIME) {
+            choice.probed = Some(now);
+            let (client, leader) = (self.clone(), address.to_owned());
+            drop(self.0.env.spawn("leader-probe", async move {
+                let probe = net::probe::release(&client.1, &leader, now + PROBE_TIME);
+                if probe.await.is_ok() {
+                    client.0.choice.lock().silent.remove(&leader);
+                }
+            }));
+        }
+        choice.named_by.clone().filter(|it| !choice.has_left(it))
     }
 }
 
@@ -354,6 +434,10 @@ impl ManagerChoice {
             && !choice.has_left(leader)
         {
             choice.leader = Some(leader.clone());
+            // On a detour, the answer is that of the member that has named the last leader.
+            if !choice.silent.contains(address) {
+                choice.named_by = Some(address.to_owned());
+            }
             return true;
         }
         // Another caller may have found the leader meanwhile, so only this address is dropped.

@@ -93,13 +93,14 @@ impl RoutingCache {
     }
 
     /// Like `new`, for a storage node. It gets only maps that descend from `stored`, and later from
-    /// its newest one (protocol RM2).
+    /// its newest one (protocol RM2). From now on, `mgmtd` asks the leader only directly (GR13).
     pub fn of_storage_node(
         env: &Env,
         mgmtd: MgmtdClient,
         node: NodeId,
         stored: &RoutingInfo,
     ) -> Self {
+        mgmtd.forbid_detours();
         let follower = Follower {
             node,
             cluster: stored.cluster,

@@ -449,7 +449,7 @@ impl Protection {
     }
 
     /// Who has this key.
-    pub(crate) fn identify_key(&self, key: PublicKey) -> Option<Identified> {
+    pub fn identify_key(&self, key: PublicKey) -> Option<Identified> {
         let list = self.0.known.borrow().clone();
         let principal = list.principals.get(&key).cloned()?;
         let limited = |grant| Limited::new(&principal.name, grant, self.0.secrets.clone());

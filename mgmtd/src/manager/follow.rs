@@ -68,10 +68,13 @@ fn behind(cluster: &Cluster, node: NodeId, theirs: RoutingVersion) -> Behind {
 
 impl Memory {
     /// Looks at the version in the first heartbeat of a server, which can arrive before its request
-    /// for the map.
+    /// for the map. Another manager can apply an entry before the leader does.
     pub(super) fn compare_first(&mut self, cluster: &Cluster, heartbeat: &Heartbeat) {
         let (node, theirs) = (heartbeat.node, heartbeat.routing_version);
-        if theirs > cluster.routing.version && !self.leases.heard().has_heard(node) {
+        if heartbeat.kind != NodeKind::Mgmtd
+            && theirs > cluster.routing.version
+            && !self.leases.heard().has_heard(node)
+        {
             self.stop(behind(cluster, node, theirs));
         }
     }

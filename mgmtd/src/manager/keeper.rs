@@ -45,6 +45,7 @@ pub(crate) async fn keep(
             env.sleep(RETRY_AFTER).await;
             continue;
         }
+        manager.yield_if_cut_off().await;
         let began = env.now();
         let (pause, wake) = match plan(&env, &manager).await {
             // A stream of news must not keep a processor busy.

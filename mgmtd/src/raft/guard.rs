@@ -6,15 +6,15 @@
 //! A member that lies consistently cannot be detected.
 
 use openraft::{
-    EntryPayload, LogId, Membership, SnapshotMeta, Vote,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest,
-        VoteResponse,
-    },
+    EntryPayload, Membership,
+    raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse},
 };
 use types::status::{Status, StatusCode};
 
-use super::TypeConfig;
+use super::{
+    LogId, TypeConfig, Vote,
+    network::{Appended, Part},
+};
 
 /// The most terms that another member can be ahead. A term rises by one with each election, so this
 /// is more than a century with an election every second.
@@ -22,21 +22,21 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 /// The greatest index of an entry. No log gets this long, and higher indexes cannot overflow.
 const INDEX_MAX: u64 = 1 << 60;
 
-type Id = LogId<u64>;
 type Node = openraft::BasicNode;
 
 /// What this member knows. Messages are checked against it.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
     pub(super) own: u64,
-    pub(super) vote: Vote<u64>,
+    pub(super) is_voter: bool,
+    pub(super) vote: Vote,
     /// The last entry that this member knows to be committed. No correct leader replaces it.
-    pub(super) committed: Option<Id>,
+    pub(super) committed: Option<LogId>,
     /// The last but one entry with the members of the group. It was committed before the next one
     /// was written, even if this member has not learned that.
-    pub(super) configured: Option<Id>,
+    pub(super) configured: Option<LogId>,
     /// The entry up to which the log here equals that of the sender, which only appends to it.
-    pub(super) accepted: Option<Id>,
+    pub(super) accepted: Option<LogId>,
 }
 
 /// The error for a message that no correct member sends.
@@ -54,13 +54,29 @@ impl Known {
     ///
     /// # Errors
     /// Malformed, for a message that no correct member sends.
-    pub(super) fn check_vote(&self, request: &VoteRequest<u64>) -> Result<(), Status> {
+    pub(super) fn check_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), Status> {
         self.check_sender(&request.vote)?;
         holds(
             !request.vote.committed,
             "a request for a vote after it was elected",
         )?;
         check_id(request.last_log_id.as_ref(), &request.vote)
+    }
+
+    /// Checks the message with which a leader names its successor.
+    ///
+    /// # Errors
+    /// Malformed, for a message that no correct leader sends.
+    pub(super) fn check_transfer(
+        &self,
+        request: &TransferLeaderRequest<TypeConfig>,
+    ) -> Result<(), Status> {
+        self.check_leader(request.from_leader())?;
+        holds(
+            self.is_voter || *request.to_node_id() != self.own,
+            "a successor without a vote",
+        )?;
+        check_id(request.last_log_id(), request.from_leader())
     }
 
     /// Checks the entries of a leader. `stored` returns the id of the entry at an index of the log
@@ -71,7 +87,7 @@ impl Known {
     pub(super) fn check_append(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
-        stored: &dyn Fn(u64) -> Option<Id>,
+        stored: &dyn Fn(u64) -> Option<LogId>,
     ) -> Result<(), Status> {
         let vote = &request.vote;
         self.check_leader(vote)?;
@@ -101,8 +117,8 @@ impl Known {
     fn check_commit(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
-        last: Option<Id>,
-        stored: &dyn Fn(u64) -> Option<Id>,
+        last: Option<LogId>,
+        stored: &dyn Fn(u64) -> Option<LogId>,
     ) -> Result<(), Status> {
         let Some(commit) = request.leader_commit else {
             return Ok(());
@@ -128,8 +144,8 @@ impl Known {
     /// Checks that the sender does not replace an entry that is final here.
     fn check_final(
         &self,
-        id: Option<&Id>,
-        stored: &dyn Fn(u64) -> Option<Id>,
+        id: Option<&LogId>,
+        stored: &dyn Fn(u64) -> Option<LogId>,
     ) -> Result<(), Status> {
         let Some(id) = id else {
             return Ok(());
@@ -154,14 +170,14 @@ impl Known {
     /// Malformed, for a message that no correct leader sends.
     pub(super) fn check_snapshot(
         &self,
-        request: &InstallSnapshotRequest<TypeConfig>,
-        stored: &dyn Fn(u64) -> Option<Id>,
+        request: &Part,
+        stored: &dyn Fn(u64) -> Option<LogId>,
     ) -> Result<(), Status> {
         self.check_leader(&request.vote)?;
         if self.is_outvoted(&request.vote) {
             return Ok(());
         }
-        let meta: &SnapshotMeta<u64, Node> = &request.meta;
+        let meta = &request.meta;
         let Some(last) = meta.last_log_id else {
             return Err(refuse("a snapshot without a last entry"));
         };
@@ -184,7 +200,7 @@ impl Known {
 
     /// Returns whether the message is from a former leader. openraft answers it with the newer vote
     /// and ignores the rest.
-    fn is_outvoted(&self, vote: &Vote<u64>) -> bool {
+    fn is_outvoted(&self, vote: &Vote) -> bool {
         *vote < self.vote
     }
 
@@ -192,7 +208,7 @@ impl Known {
     ///
     /// # Errors
     /// Malformed, for a message that no correct leader sends.
-    pub(super) fn check_leader(&self, vote: &Vote<u64>) -> Result<(), Status> {
+    pub(super) fn check_leader(&self, vote: &Vote) -> Result<(), Status> {
         self.check_sender(vote)?;
         holds(vote.committed, "a leader's message without being elected")
     }
@@ -200,7 +216,7 @@ impl Known {
     /// Checks the id and the term of the sender. Whether the sender belongs to the group cannot be
     /// checked: the entry that adds it may not have arrived here yet, and a removed leader still
     /// has to send the entry that removes it.
-    fn check_sender(&self, vote: &Vote<u64>) -> Result<(), Status> {
+    fn check_sender(&self, vote: &Vote) -> Result<(), Status> {
         let sender = vote.leader_id.node_id;
         holds(sender != self.own, "a message with the id of this member")?;
         holds(
@@ -230,7 +246,7 @@ fn check_members(membership: &Membership<u64, Node>) -> Result<(), Status> {
     holds(known, "a group with a member without an address")
 }
 
-fn check_term(vote: &Vote<u64>, known: &Vote<u64>) -> Result<(), Status> {
+fn check_term(vote: &Vote, known: &Vote) -> Result<(), Status> {
     let longest = known.leader_id.term.saturating_add(TERMS_AHEAD_MAX);
     holds(
         vote.leader_id.term <= longest,
@@ -241,7 +257,7 @@ fn check_term(vote: &Vote<u64>, known: &Vote<u64>) -> Result<(), Status> {
 /// Checks the vote in a reply. `asked` is the vote in the request. The reply cannot contain a vote
 /// for the asker in a later term than it has asked for: the asker would believe that it is a
 /// candidate, or even a leader.
-fn check_vote_in_reply(vote: &Vote<u64>, asked: &Vote<u64>) -> Result<(), Status> {
+pub(super) fn check_vote_in_reply(vote: &Vote, asked: &Vote) -> Result<(), Status> {
     check_term(vote, asked)?;
     let for_asker = vote.leader_id.node_id == asked.leader_id.node_id;
     holds(
@@ -251,7 +267,7 @@ fn check_vote_in_reply(vote: &Vote<u64>, asked: &Vote<u64>) -> Result<(), Status
 }
 
 /// Checks the id of an entry: it was written by the sender or by an earlier leader.
-fn check_id(id: Option<&Id>, vote: &Vote<u64>) -> Result<(), Status> {
+fn check_id(id: Option<&LogId>, vote: &Vote) -> Result<(), Status> {
     let Some(id) = id else {
         return Ok(());
     };
@@ -266,8 +282,8 @@ fn check_id(id: Option<&Id>, vote: &Vote<u64>) -> Result<(), Status> {
 /// # Errors
 /// Malformed, for a reply that no correct member sends.
 pub(super) fn check_vote_reply(
-    request: &VoteRequest<u64>,
-    reply: &VoteResponse<u64>,
+    request: &VoteRequest<TypeConfig>,
+    reply: &VoteResponse<TypeConfig>,
 ) -> Result<(), Status> {
     check_vote_in_reply(&reply.vote, &request.vote)?;
     let last = reply.last_log_id.as_ref();
@@ -283,38 +299,17 @@ pub(super) fn check_vote_reply(
 /// Malformed, for a reply that no correct member sends.
 pub(super) fn check_append_reply(
     request: &AppendEntriesRequest<TypeConfig>,
-    reply: &AppendEntriesResponse<u64>,
+    reply: &Appended,
 ) -> Result<(), Status> {
     match reply {
-        AppendEntriesResponse::Success => Ok(()),
-        AppendEntriesResponse::Conflict => holds(
+        Appended::Success => Ok(()),
+        Appended::Conflict => holds(
             request.prev_log_id.is_some(),
             "a conflict at the beginning of the log",
         ),
-        AppendEntriesResponse::PartialSuccess(matching) => {
-            let some = matching.is_some() || request.entries.is_empty();
-            holds(some, "a partial success without an entry")?;
-            let sent = request.entries.iter().map(|entry| Some(entry.log_id));
-            let mut legal = sent.chain([request.prev_log_id]);
-            holds(
-                legal.any(|id| id == *matching),
-                "a partial success up to an entry that was not sent",
-            )
-        }
-        AppendEntriesResponse::HigherVote(vote) => {
+        Appended::HigherVote(vote) => {
             check_vote_in_reply(vote, &request.vote)?;
             holds(*vote > request.vote, "a higher vote that is not higher")
         }
     }
-}
-
-/// Checks the reply to a part of a snapshot.
-///
-/// # Errors
-/// Malformed, for a reply that no correct member sends.
-pub(super) fn check_snapshot_reply(
-    request: &InstallSnapshotRequest<TypeConfig>,
-    vote: &Vote<u64>,
-) -> Result<(), Status> {
-    check_vote_in_reply(vote, &request.vote)
 }

@@ -10,12 +10,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use common::{panics, sync::Mutex, testing::by_effort};
 use openraft::{
-    CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership,
-    Vote,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest,
-        VoteResponse,
-    },
+    EntryPayload, Membership, SnapshotMeta, StoredMembership,
+    raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse},
 };
 use serde::Serialize;
 use test_peers::{Hostile, peak_memory};
@@ -29,7 +25,10 @@ use types::{
     },
 };
 
-use super::*;
+use super::{
+    network::{Appended, Part},
+    *,
+};
 use crate::state::command::{Action, Asked, Location, Observation, Registration};
 
 /// The member under test, and the two simulated ones.
@@ -45,6 +44,7 @@ fn seeds() -> std::ops::Range<u64> {
 
 /// The replies of the simulated members: votes and successes, distorted at this rate.
 struct Made {
+    env: Env,
     hostile: Hostile,
     rate: Mutex<u64>,
     /// Replies like a member that has lost everything that it had confirmed.
@@ -67,13 +67,20 @@ impl Peers for Made {
         body: Bytes,
         _deadline: Instant,
     ) -> Result<Bytes, Status> {
+        // Without this, time would stand still while a member denies entries again and again.
+        self.env.sleep(Duration::from_millis(2)).await;
         let damaged =
             |error: codec::DecodeError| Status::new(StatusCode::Malformed, error.to_string());
         Ok(match method {
-            RaftMethod::Vote => {
-                let request: VoteRequest<u64> = codec::decode_body(&body).map_err(damaged)?;
-                let granted: VoteResponse<u64> = VoteResponse {
-                    vote: request.vote,
+            RaftMethod::Vote | RaftMethod::PreVote => {
+                let request: VoteRequest<TypeConfig> =
+                    codec::decode_body(&body).map_err(damaged)?;
+                let granted: VoteResponse<TypeConfig> = VoteResponse {
+                    vote: if method == RaftMethod::Vote {
+                        request.vote
+                    } else {
+                        Vote::new(request.vote.leader_id.term - 1, 1)
+                    },
                     vote_granted: true,
                     last_log_id: request.last_log_id,
                 };
@@ -83,20 +90,27 @@ impl Peers for Made {
                 let request: AppendEntriesRequest<TypeConfig> =
                     codec::decode_body(&body).map_err(damaged)?;
                 if request.prev_log_id.is_some() && *self.emptied.lock() == Some(peer.id) {
-                    return Ok(self.encode(&AppendEntriesResponse::<u64>::Conflict));
+                    return Ok(self.encode(&Appended::Conflict));
                 }
-                let last = request.entries.last().map(|entry| entry.log_id);
-                let partial = AppendEntriesResponse::PartialSuccess(last.or(request.prev_log_id));
                 match self.hostile.below(4) {
-                    0 if *self.rate.lock() > 0 => {
-                        self.encode(&AppendEntriesResponse::HigherVote(request.vote))
-                    }
-                    1 => self.encode(&partial),
-                    _ => self.encode(&AppendEntriesResponse::<u64>::Success),
+                    0 if *self.rate.lock() > 0 => self.encode(&Appended::HigherVote(request.vote)),
+                    _ => self.encode(&Appended::Success),
                 }
             }
-            RaftMethod::InstallSnapshot => Bytes::from(self.hostile.random(100)),
+            RaftMethod::InstallSnapshot => {
+                let part: Part = codec::decode_body(&body).map_err(damaged)?;
+                self.encode(&part.vote)
+            }
+            RaftMethod::Transfer => Bytes::from(self.hostile.random(100)),
         })
+    }
+
+    async fn connects(&self, _peer: &Peer, _deadline: Instant) -> bool {
+        true
+    }
+
+    async fn survey(&self, _: &Peer, _: &[NodeId], _: Instant) -> Option<BTreeSet<NodeId>> {
+        None
     }
 
     async fn heartbeat(
@@ -137,6 +151,7 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let hostile = Hostile::new(seed);
         let peers = Arc::new(Made {
+            env: env.clone(),
             hostile: hostile.clone(),
             rate: Mutex::new(0),
             emptied: Mutex::new(None),
@@ -167,21 +182,38 @@ impl Fixture {
     }
 
     /// Returns a log id near those of the member under test.
-    fn id(&self, term: u64) -> Option<LogId<u64>> {
-        let leader = CommittedLeaderId::new(term, 2);
-        (self.hostile.below(6) > 0).then(|| LogId::new(leader, self.hostile.below(8)))
+    fn id(&self, term: u64) -> Option<LogId> {
+        (self.hostile.below(6) > 0).then(|| entry_id(term, 2, self.hostile.below(8)))
     }
 
     /// Returns a plausible message of a leader or candidate.
     fn message(&self, term: u64) -> (RaftMethod, Vec<u8>) {
         let rate = [0, 20, 60, 200][usize::try_from(self.hostile.below(4)).unwrap()];
         let sender = 2 + self.hostile.below(2);
-        match self.hostile.below(4) {
-            0 => {
-                let request = VoteRequest::new(Vote::new(term, sender), self.id(term));
-                (RaftMethod::Vote, self.hostile.nonsense(&request, rate))
+        let leader = Vote::new_committed(term, sender);
+        match self.hostile.below(8) {
+            kind @ (0 | 1) => {
+                let mut request = VoteRequest::<TypeConfig>::new(
+                    Vote::new(term + self.hostile.below(2), sender),
+                    self.id(term),
+                );
+                request.leadership_transfer_from = (self.hostile.below(2) == 0).then_some(leader);
+                let method = if kind == 0 {
+                    RaftMethod::Vote
+                } else {
+                    RaftMethod::PreVote
+                };
+                (method, self.hostile.nonsense(&request, rate))
             }
-            1 => {
+            2 => {
+                let request = TransferLeaderRequest::<TypeConfig>::new(
+                    leader,
+                    self.hostile.below(3),
+                    self.id(term),
+                );
+                (RaftMethod::Transfer, self.hostile.nonsense(&request, rate))
+            }
+            3 => {
                 let request = self.part(term, sender);
                 let body = self.hostile.nonsense(&request, rate);
                 (RaftMethod::InstallSnapshot, body)
@@ -197,7 +229,7 @@ impl Fixture {
         let prev = self.id(term.saturating_sub(1));
         let first = prev.map_or(0, |id| id.index + 1);
         let entries = (first..first + self.hostile.below(4)).map(|index| Entry {
-            log_id: LogId::new(CommittedLeaderId::new(term, sender), index),
+            log_id: entry_id(term, sender, index),
             payload: self.payload(),
         });
         AppendEntriesRequest {
@@ -208,12 +240,12 @@ impl Fixture {
         }
     }
 
-    fn payload(&self) -> EntryPayload<TypeConfig> {
+    fn payload(&self) -> alias::EntryPayloadOf<TypeConfig> {
         match self.hostile.below(5) {
             0 => EntryPayload::Blank,
             1 => {
                 let voters: BTreeSet<u64> = (1..=1 + self.hostile.below(4)).collect();
-                EntryPayload::Membership(Membership::new(vec![voters], None))
+                EntryPayload::Membership(Membership::new_with_defaults(vec![voters], None))
             }
             2 => EntryPayload::Normal(Command::Observe(Observation::default())),
             3 => EntryPayload::Normal(self.action()),
@@ -264,22 +296,22 @@ impl Fixture {
         }
     }
 
-    fn part(&self, term: u64, sender: u64) -> InstallSnapshotRequest<TypeConfig> {
+    fn part(&self, term: u64, sender: u64) -> Part {
         let voters: BTreeSet<u64> = (1..=3).collect();
-        let membership = Membership::new(vec![voters], None);
+        let membership = Membership::new_with_defaults(vec![voters], None);
         let data = match self.hostile.below(3) {
             0 => self.hostile.random(300),
             1 => self.hostile.nonsense(&Cluster::default(), 50),
             _ => codec::encode(&Cluster::default()),
         };
-        InstallSnapshotRequest {
+        Part {
             vote: Vote::new_committed(term, sender),
             meta: SnapshotMeta {
                 last_log_id: self.id(term),
                 last_membership: StoredMembership::new(None, membership),
-                snapshot_id: self.hostile.below(3).to_string(),
             },
-            offset: self.hostile.below(2) * data.len() as u64,
+            attempt: self.hostile.below(3),
+            offset: usize::from(self.hostile.below(2) == 0) * data.len(),
             data,
             done: self.hostile.below(2) == 0,
         }
@@ -389,8 +421,8 @@ async fn a_member_that_denies_confirmed_entries_does_not_stop_the_leader() {
 async fn a_part_of_a_snapshot_far_beyond_its_end_is_refused() {
     let fixture = Fixture::new(1).await;
     let mut part = fixture.part(5, 2);
-    part.meta.last_log_id = Some(LogId::new(CommittedLeaderId::new(5, 2), 9));
-    let send = async |part: &InstallSnapshotRequest<TypeConfig>| {
+    part.meta.last_log_id = Some(entry_id(5, 2, 9));
+    let send = async |part: &Part| {
         let body = codec::encode_body(part);
         fixture
             .member
@@ -400,9 +432,7 @@ async fn a_part_of_a_snapshot_far_beyond_its_end_is_refused() {
     (part.offset, part.done) = (0, false);
     send(&part).await.unwrap();
     part.offset = 1 << 62;
-    let answer = send(&part).await.unwrap();
-    // A mismatch makes the leader start again.
-    assert_eq!(answer[0], 1);
+    assert_eq!(send(&part).await.unwrap_err().code, StatusCode::Conflict);
     fixture.expect_sound("the part");
 }
 
@@ -410,7 +440,7 @@ async fn a_part_of_a_snapshot_far_beyond_its_end_is_refused() {
 async fn a_snapshot_that_cannot_be_read_replaces_nothing() {
     let fixture = Fixture::new(2).await;
     let mut part = fixture.part(5, 2);
-    part.meta.last_log_id = Some(LogId::new(CommittedLeaderId::new(5, 2), 9));
+    part.meta.last_log_id = Some(entry_id(5, 2, 9));
     (part.offset, part.done, part.data) = (0, true, vec![9; 50]);
     let body = codec::encode_body(&part);
     let answer = fixture
@@ -419,4 +449,32 @@ async fn a_snapshot_that_cannot_be_read_replaces_nothing() {
         .await;
     assert_eq!(answer.unwrap_err().code, StatusCode::Malformed);
     fixture.expect_sound("the snapshot");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_commit_of_missing_entries_does_not_count_for_later_ones() {
+    let fixture = Fixture::new(4).await;
+    let entry = Entry {
+        log_id: entry_id(4, 3, 1),
+        payload: EntryPayload::Blank,
+    };
+    for (entries, leader_commit) in [(vec![], Some(entry_id(4, 2, 9))), (vec![entry], None)] {
+        let request = AppendEntriesRequest::<TypeConfig> {
+            vote: Vote::new_committed(4, 3),
+            prev_log_id: Some(entry_id(0, 1, 0)),
+            entries,
+            leader_commit,
+        };
+        let body = codec::encode_body(&request);
+        fixture
+            .member
+            .handle(RaftMethod::Append, &body)
+            .await
+            .unwrap();
+    }
+    let committed = fixture
+        .member
+        .raft
+        .with_raft_state(|state| state.local_committed().copied());
+    assert_eq!(committed.await.unwrap(), Some(entry_id(0, 1, 0)));
 }

@@ -9,6 +9,8 @@
 //! majority, and would not have confirmed. This member grants leases only before `q + bound`, so
 //! each of them ends before `q + margin + lease`. A new leader begins after `q`, and changes no
 //! chain for lease + margin unless all alive nodes have reported to it (protocol M6).
+//!
+//! This also holds for a successor that the leader has named, although it is elected at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,12 +25,17 @@ use super::{RaftMember, Term};
 
 /// The pause after a question that was not confirmed.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// A leader that is not confirmed for this long is quiet for as long, and then tries again. Members
+/// that still hear it would otherwise never agree to an election (protocol GR8).
+const QUIET_AFTER: Duration = Duration::from_secs(2);
 
 /// Cheap to clone. All clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct Leadership {
     bound: Duration,
     confirmed: Arc<Mutex<Option<Confirmed>>>,
+    /// The last term that this member has given up. Late confirmations of it do not count.
+    resigned: Arc<Mutex<Option<Term>>>,
     /// The term in which this member leads, for subscribers.
     term: watch::Sender<Option<Term>>,
 }
@@ -46,6 +53,7 @@ impl Leadership {
         Self {
             bound,
             confirmed: Arc::default(),
+            resigned: Arc::default(),
             term: watch::Sender::new(None),
         }
     }
@@ -64,8 +72,20 @@ impl Leadership {
 
     /// A majority has confirmed, at or after `asked`, that this member leads.
     pub(crate) fn confirm(&self, term: Term, asked: Instant) {
-        *self.confirmed.lock() = Some(Confirmed { term, asked });
-        self.publish(Some(term));
+        let resigned = self.resigned.lock();
+        if Some(term) > *resigned {
+            *self.confirmed.lock() = Some(Confirmed { term, asked });
+            self.publish(Some(term));
+        }
+    }
+
+    /// Gives up the present term for good. Returns whether this member has led.
+    pub(crate) fn resign(&self) -> bool {
+        let mut resigned = self.resigned.lock();
+        let term = self.confirmed.lock().map(|confirmed| confirmed.term);
+        *resigned = term.max(*resigned);
+        self.lose();
+        term.is_some()
     }
 
     /// This member does not lead any more.
@@ -92,6 +112,7 @@ pub(crate) async fn keep(
 ) {
     // After a question that fails there is time for another one before the bound is over.
     let pause = leadership.bound * 2 / 5;
+    let mut unconfirmed_since = None;
     while !shutdown.is_triggered() {
         let changed = member.role_changes();
         let asked = env.now();
@@ -115,6 +136,10 @@ pub(crate) async fn keep(
             None => {}
         }
         let unconfirmed = answer.is_none() && member.believes_to_lead();
+        unconfirmed_since = unconfirmed.then(|| unconfirmed_since.unwrap_or(asked));
+        let periods =
+            (now - unconfirmed_since.unwrap_or(now)).as_millis() / QUIET_AFTER.as_millis();
+        member.network.set_quiet(periods % 2 == 1);
         let pause = if unconfirmed { RETRY_AFTER } else { pause };
         tokio::select! {
             () = changed => {}
@@ -143,7 +168,8 @@ mod tests {
         );
         assert_eq!(leadership.at(asked + margin), None);
         assert_eq!(*leadership.subscribe().borrow(), Some(Term(3)));
-        leadership.lose();
+        assert!(leadership.resign());
+        leadership.confirm(Term(3), asked);
         assert_eq!(leadership.at(asked), None);
     }
 }

@@ -13,37 +13,35 @@ use std::{collections::BTreeMap, fmt::Debug, io, ops::RangeBounds, path::Path, s
 
 use common::{env::Env, sync::Mutex};
 use openraft::{
-    EntryPayload, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote,
-    storage::{LogFlushed, RaftLogStorage},
+    EntryPayload, LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use serde::{Deserialize, Serialize};
 use types::codec;
 
 use super::{
-    TypeConfig,
+    Entry, LogId, TypeConfig, Vote,
     log_file::{LogFile, Sync},
 };
 use crate::state::command::Command;
 
-type Entry = openraft::Entry<TypeConfig>;
-
 /// A record of the file. Encoded as postcard: new variants are only added at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Record {
-    Vote(Vote<u64>),
+    Vote(Vote),
     Entries(Vec<Entry>),
     /// The entries from this index on were removed.
     Truncated(u64),
     /// The entries up to this one were removed. A snapshot contains their result.
-    Purged(LogId<u64>),
-    Committed(Option<LogId<u64>>),
+    Purged(LogId),
+    Committed(Option<LogId>),
 }
 
 #[derive(Debug, Default)]
 struct Memory {
-    vote: Option<Vote<u64>>,
-    committed: Option<LogId<u64>>,
-    purged: Option<LogId<u64>>,
+    vote: Option<Vote>,
+    committed: Option<LogId>,
+    purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
     /// Only set by openraft's test suite, which appends entries with gaps between them.
     #[cfg(test)]
@@ -82,7 +80,7 @@ impl LogStore {
     }
 
     /// Returns the id of the entry at an index, if it is known.
-    pub(super) fn id_at(&self, index: u64) -> Option<LogId<u64>> {
+    pub(super) fn id_at(&self, index: u64) -> Option<LogId> {
         let memory = self.memory.lock();
         let entry = memory.entries.get(&index).map(|entry| entry.log_id);
         entry.or(memory.purged.filter(|purged| purged.index == index))
@@ -105,7 +103,7 @@ impl LogStore {
     }
 
     /// Removes the purged entries from the file and from memory.
-    async fn compact(&self, purged: LogId<u64>) -> io::Result<()> {
+    async fn compact(&self, purged: LogId) -> io::Result<()> {
         let mut kept = self.memory.lock().kept_after(purged);
         let bodies: Vec<Vec<u8>> = kept.drain(..).map(|r| codec::encode_body(&r)).collect();
         let file = self.file.clone();
@@ -162,7 +160,7 @@ impl Memory {
     }
 
     /// Returns the records of a file without the entries up to `purged`.
-    fn kept_after(&self, purged: LogId<u64>) -> Vec<Record> {
+    fn kept_after(&self, purged: LogId) -> Vec<Record> {
         let mut records = Vec::new();
         records.extend(self.vote.map(Record::Vote));
         records.push(Record::Purged(purged));
@@ -183,10 +181,14 @@ impl Memory {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.memory.lock().vote)
+    }
+
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError<u64>> {
+    ) -> io::Result<Vec<Entry>> {
         let memory = self.memory.lock();
         Ok(memory
             .entries
@@ -199,7 +201,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError<u64>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let memory = self.memory.lock();
         let last = memory
             .entries
@@ -216,20 +218,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError<u64>> {
-        self.record(Record::Vote(*vote), Sync::Now)
-            .await
-            .map_err(|error| StorageIOError::write_vote(&error).into())
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.record(Record::Vote(*vote), Sync::Now).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError<u64>> {
-        Ok(self.memory.lock().vote)
-    }
-
-    async fn save_committed(
-        &mut self,
-        committed: Option<LogId<u64>>,
-    ) -> Result<(), StorageError<u64>> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // A manager that forgot this after it has confirmed it would accept the removed key at its
         // next start (protocol AU4).
         let removes_key = {
@@ -242,61 +235,44 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             new.any(|payload| matches!(payload, EntryPayload::Normal(Command::ForgetManager(_))))
         };
         let sync = if removes_key { Sync::Now } else { Sync::Later };
-        self.record(Record::Committed(committed), sync)
-            .await
-            .map_err(|error| StorageIOError::write(&error).into())
+        self.record(Record::Committed(committed), sync).await
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, StorageError<u64>> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.memory.lock().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<TypeConfig>,
-    ) -> Result<(), StorageError<u64>>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        match self.record(Record::Entries(entries), Sync::Now).await {
-            Ok(()) => {
-                callback.log_io_completed(Ok(()));
-                Ok(())
-            }
-            Err(error) => {
-                let fatal = StorageIOError::write_logs(&error).into();
-                callback.log_io_completed(Err(error));
-                Err(fatal)
-            }
-        }
+        self.record(Record::Entries(entries), Sync::Now).await?;
+        callback.io_completed(Ok(()));
+        Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<u64>) -> Result<(), StorageError<u64>> {
-        self.record(Record::Truncated(log_id.index), Sync::Now)
-            .await
-            .map_err(|error| StorageIOError::write_logs(&error).into())
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> io::Result<()> {
+        let from = kept.map_or(0, |id| id.index + 1);
+        self.record(Record::Truncated(from), Sync::Now).await
     }
 
-    async fn purge(&mut self, log_id: LogId<u64>) -> Result<(), StorageError<u64>> {
-        self.compact(log_id)
-            .await
-            .map_err(|error| StorageIOError::write_logs(&error).into())
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.compact(log_id).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use openraft::{CommittedLeaderId, EntryPayload, Membership};
+    use openraft::{EntryPayload, Membership};
     use types::id::{ChainTableId, ClientId, DiskIndex, NodeId, RequestId};
 
     use super::*;
     use crate::state::command::{Asked, Command, Location};
 
-    fn log_id(index: u64) -> LogId<u64> {
-        LogId::new(CommittedLeaderId::new(1, 1), index)
+    fn log_id(index: u64) -> LogId {
+        crate::raft::entry_id(1, 1, index)
     }
 
     fn entry(index: u64) -> Entry {
@@ -320,7 +296,7 @@ mod tests {
             .await
             .unwrap();
         store.save_vote(&Vote::new_committed(3, 2)).await.unwrap();
-        store.truncate(log_id(190)).await.unwrap();
+        store.truncate_after(Some(log_id(189))).await.unwrap();
         store.save_committed(Some(log_id(150))).await.unwrap();
         store.purge(log_id(99)).await.unwrap();
         store
@@ -416,7 +392,8 @@ mod tests {
             log_id: log_id(7),
             payload: EntryPayload::Normal(command),
         };
-        let membership = Membership::new(vec![[1, 2].into()], None);
+        let nodes = BTreeMap::from([1, 2].map(|id| (id, openraft::BasicNode::new(""))));
+        let membership = Membership::new(vec![[1, 2].into()], nodes).unwrap();
         let joined = Entry {
             log_id: log_id(8),
             payload: EntryPayload::Membership(membership),

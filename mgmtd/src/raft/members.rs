@@ -1,17 +1,18 @@
 //! Changes the members of the group, one at a time, by entries of the log.
 //!
 //! A new member first copies the log without a vote (openraft calls it a learner), so that the
-//! group never depends on a member whose log is incomplete. Then the votes change in two entries.
-//! The first of them needs a majority of the old group and of the new one. A change continues if
-//! its caller gives up: an unfinished change would need both majorities permanently. If the leader
-//! dies during a change, a repeated request finishes it.
+//! group never depends on a member whose log is incomplete. Then the votes change. If that takes
+//! two entries, the first needs a majority of the old group and of the new one. A change continues
+//! if its caller gives up: an unfinished change would need both majorities permanently. If the
+//! leader dies during a change, a repeated request finishes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use common::env::Instant;
 use openraft::{
-    BasicNode, ChangeMembers, LogId, RaftMetrics,
-    error::{ClientWriteError, RaftError},
+    BasicNode, ChangeMembers, RaftMetrics,
+    async_runtime::WatchReceiver as _,
+    errors::{ClientWriteError, RaftError},
     raft::ClientWriteResponse,
 };
 use types::{
@@ -19,14 +20,14 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{RaftMember, TypeConfig, network::stopped, not_leader};
+use super::{LogId, RaftMember, TypeConfig, network::stopped, not_leader};
 
 type Changed =
-    Result<ClientWriteResponse<TypeConfig>, RaftError<u64, ClientWriteError<u64, BasicNode>>>;
+    Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// The log entry that has added a member without a vote.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Added(LogId<u64>);
+pub(crate) struct Added(LogId);
 
 /// The members of the group according to the newest entry about them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +61,7 @@ impl RaftMember {
     /// Returns the members that this member knows.
     pub(crate) fn members(&self) -> Members {
         let metrics = self.raft.metrics();
-        let stored = metrics.borrow().membership_config.clone();
+        let stored = metrics.borrow_watched().membership_config.clone();
         let voters: BTreeSet<u64> = stored.voter_ids().collect();
         let mut members = Members {
             changing: stored.membership().get_joint_config().len() > 1,
@@ -108,13 +109,6 @@ impl RaftMember {
         deadline: Instant,
     ) -> Result<Added, Status> {
         let (raft, raw, node) = (self.raft.clone(), u64::from(id.0), BasicNode::new(address));
-        let known = raft.with_raft_state(move |state| {
-            let members = state.membership_state.effective();
-            members.get_node(&raw).is_some()
-        });
-        if !known.await.map_err(stopped)? {
-            self.network.forget(raw);
-        }
         let adding = async move { raft.add_learner(raw, node, false).await };
         let added = self.finish("raft-learner", adding, deadline).await?;
         Ok(Added(added.log_id))
@@ -133,7 +127,7 @@ impl RaftMember {
         let raw = u64::from(id.0);
         // openraft's own wait treats a member without any entries as nearly complete if the log is
         // short.
-        let has_copied = |metrics: &RaftMetrics<u64, BasicNode>| {
+        let has_copied = |metrics: &RaftMetrics<TypeConfig>| {
             let copied = metrics.replication.as_ref().map(|all| all.get(&raw));
             // This member does not lead any more. The next step returns that error.
             copied.is_none_or(|copied| copied.is_some_and(|log| *log >= Some(wanted)))
@@ -218,12 +212,13 @@ fn unfinished() -> Status {
     Status::new(StatusCode::DeadlineExceeded, message)
 }
 
-pub(super) fn refusal(error: ClientWriteError<u64, BasicNode>) -> Status {
+pub(super) fn refusal(error: ClientWriteError<TypeConfig>) -> Status {
     match error {
-        ClientWriteError::ForwardToLeader(forward) => {
+        ClientWriteError::ForwardToLeader(forward)
+        | ClientWriteError::LogEntryDiscarded(forward) => {
             not_leader(forward.leader_node.map(|node| node.addr))
         }
-        ClientWriteError::ChangeMembershipError(error) => Status::new(
+        error => Status::new(
             StatusCode::Conflict,
             format!(
                 "the manager group cannot be changed now: {error}; try again when no other change is in progress"

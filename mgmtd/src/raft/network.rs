@@ -2,29 +2,27 @@
 //! request, over an implementation of `Peers`: `net` in a process, and a map of members in tests.
 
 use std::{
-    collections::BTreeMap, future::poll_fn, io::Cursor, pin::pin, sync::Arc, task::Poll,
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::{
-    env::{Env, Instant},
-    sync::Mutex,
-};
+use common::env::{Env, Instant};
 use openraft::{
-    AnyError, BasicNode, LogId, Raft, RaftNetwork, RaftNetworkFactory, Snapshot, SnapshotSegmentId,
-    Vote,
-    error::{
-        InstallSnapshotError, RPCError, RaftError, RemoteError, SnapshotMismatch, Unreachable,
-    },
-    network::{Backoff, RPCOption},
+    BasicNode, RaftNetworkFactory,
+    errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{Backoff, RPCOption, v2::RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest,
-        InstallSnapshotResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
     codec,
     id::NodeId,
@@ -32,16 +30,15 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{
-    TypeConfig,
-    guard::{self, Known},
-    log_store::LogStore,
-    snapshot_store, state_machine,
-};
+use super::{Snapshot, TypeConfig, Vote, guard, snapshot_store::Meta};
 
 /// The pause before a member that could not be reached is tried again. It is short, so that the
 /// member gets the log as soon as it is back.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// How long a member tries to connect to another one (protocol GR8).
+pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+/// The parts of a snapshot stay far below the largest frame.
+const PART_BYTES: usize = 1 << 20;
 
 /// The kinds of openraft's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +46,28 @@ pub(crate) enum RaftMethod {
     Append,
     Vote,
     InstallSnapshot,
+    PreVote,
+    Transfer,
+}
+
+/// The reply to entries. That of openraft also has ids of entries, which would have to be checked.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Appended {
+    Success,
+    Conflict,
+    HigherVote(Vote),
+}
+
+/// A part of a snapshot. The reply is the vote of the receiver.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) vote: Vote,
+    pub(super) meta: Meta,
+    /// A random number that all parts of one attempt share.
+    pub(super) attempt: u64,
+    pub(super) offset: usize,
+    pub(super) data: Vec<u8>,
+    pub(super) done: bool,
 }
 
 /// Another member, with its address in the group's log.
@@ -69,6 +88,17 @@ pub(crate) trait Peers: Send + Sync + 'static {
         body: Bytes,
         deadline: Instant,
     ) -> Result<Bytes, Status>;
+
+    /// Returns whether a new connection to a member carries large packets in both directions.
+    async fn connects(&self, peer: &Peer, deadline: Instant) -> bool;
+
+    /// Asks a member which of these nodes it reaches. Returns `None` if it does not answer.
+    async fn survey(
+        &self,
+        peer: &Peer,
+        nodes: &[NodeId],
+        deadline: Instant,
+    ) -> Option<BTreeSet<NodeId>>;
 
     /// Sends the heartbeat of this member to the leader.
     async fn heartbeat(
@@ -93,9 +123,9 @@ pub(crate) trait Peers: Send + Sync + 'static {
 /// Creates a client for each member.
 #[derive(Clone)]
 pub(super) struct Network {
-    env: Env,
-    peers: Arc<dyn Peers>,
-    confirmed: Confirmed,
+    pub(super) env: Env,
+    pub(super) peers: Arc<dyn Peers>,
+    is_quiet: Arc<AtomicBool>,
 }
 
 impl Network {
@@ -103,14 +133,23 @@ impl Network {
         Self {
             env: env.clone(),
             peers,
-            confirmed: Confirmed::default(),
+            is_quiet: Arc::default(),
         }
     }
 
-    /// Forgets what a member has confirmed. A member that is added starts with an empty log,
-    /// whatever an earlier one with its id had.
-    pub(super) fn forget(&self, member: u64) {
-        self.confirmed.0.lock().remove(&member);
+    /// A quiet leader sends no entries and no heartbeats. A snapshot continues, because the
+    /// majority may depend on it, and it would have to start again each time.
+    pub(super) fn set_quiet(&self, is_quiet: bool) {
+        self.is_quiet.store(is_quiet, Ordering::Relaxed);
+    }
+}
+
+impl Peer {
+    pub(super) fn of(member: u64, node: &BasicNode) -> Option<Self> {
+        Some(Self {
+            id: NodeId(u32::try_from(member).ok()?),
+            address: node.addr.clone(),
+        })
     }
 }
 
@@ -118,15 +157,9 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Client {
-        let peer = |id| Peer {
-            id: NodeId(id),
-            address: node.addr.clone(),
-        };
         Client {
-            env: self.env.clone(),
-            peers: self.peers.clone(),
-            peer: u32::try_from(target).ok().map(peer),
-            confirmed: self.confirmed.clone(),
+            network: self.clone(),
+            peer: Peer::of(target, node),
             refused: None,
         }
     }
@@ -134,10 +167,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 /// Sends openraft's messages to one member.
 pub(super) struct Client {
-    env: Env,
-    peers: Arc<dyn Peers>,
+    network: Network,
     peer: Option<Peer>,
-    confirmed: Confirmed,
     /// Why the last reply was refused, if it was. A reason is logged once until it changes.
     refused: Option<String>,
 }
@@ -147,332 +178,133 @@ impl Client {
         &self,
         method: RaftMethod,
         request: &Q,
-        option: &RPCOption,
-    ) -> Result<A, Unreachable> {
-        let unreachable = |status: Status| Unreachable::new(&AnyError::error(status));
+        limit: Duration,
+    ) -> Result<A, Unreachable<TypeConfig>> {
         let Some(peer) = &self.peer else {
-            let status = Status::new(StatusCode::Internal, "a member id beyond 32 bits");
-            return Err(unreachable(status));
+            return Err(Unreachable::from_string("a member id beyond 32 bits"));
         };
+        if method == RaftMethod::Append && self.network.is_quiet.load(Ordering::Relaxed) {
+            return Err(Unreachable::from_string("this leader is quiet"));
+        }
         let body = Bytes::from(codec::encode_body(request));
-        let deadline = self.env.now() + option.hard_ttl();
-        let reply = self.peers.call(peer, method, body, deadline).await;
-        let reply = reply.map_err(unreachable)?;
-        codec::decode_body(&reply)
-            .map_err(|error| unreachable(Status::new(StatusCode::Malformed, error.to_string())))
-    }
-
-    /// Returns the id of the member as openraft uses it.
-    fn target(&self) -> u64 {
-        self.peer.as_ref().map_or(0, |peer| u64::from(peer.id.0))
+        let deadline = self.network.env.now() + limit;
+        let reply = self.network.peers.call(peer, method, body, deadline).await;
+        reply
+            .and_then(|reply| decode(&reply))
+            .map_err(Unreachable::from_string)
     }
 
     /// Treats a reply that no correct member sends like a missing one.
-    fn accept(&mut self, checked: Result<(), Status>) -> Result<(), Unreachable> {
+    fn accept(&mut self, checked: Result<(), Status>) -> Result<(), Unreachable<TypeConfig>> {
         let Err(status) = checked else {
             self.refused = None;
             return Ok(());
         };
         if self.refused.as_ref() != Some(&status.message) {
-            tracing::warn!(member = self.target(), %status, "refused a reply");
+            let member = self.peer.as_ref().map(|peer| peer.id.0);
+            tracing::warn!(member, %status, "refused a reply");
             self.refused = Some(status.message.clone());
         }
-        Err(Unreachable::new(&AnyError::error(status)))
+        Err(Unreachable::from_string(status))
     }
 }
 
-/// A vote, and the last entry that was confirmed under it.
-type UpTo = (Vote<u64>, Option<LogId<u64>>);
+impl RaftNetworkV2<TypeConfig> for Client {
+    type SnapshotData = Vec<u8>;
 
-/// The last entry that each member has confirmed to this leader. If a member then denies it,
-/// because it lies or has lost its disk, it gets no more messages from this leader: openraft would
-/// fail an assertion. The next leader starts with it from the beginning.
-#[derive(Clone, Default)]
-struct Confirmed(Arc<Mutex<BTreeMap<u64, UpTo>>>);
-
-impl Confirmed {
-    fn add(&self, member: u64, vote: Vote<u64>, upto: Option<LogId<u64>>) {
-        let mut confirmed = self.0.lock();
-        let known = confirmed.entry(member).or_insert((vote, None));
-        let before = known.1.filter(|_| known.0 == vote);
-        *known = (vote, before.max(upto));
-    }
-
-    /// Remembers a success.
-    ///
-    /// # Errors
-    /// For a conflict at an entry that was confirmed.
-    fn check_reply(
-        &self,
-        member: u64,
-        request: &AppendEntriesRequest<TypeConfig>,
-        reply: &AppendEntriesResponse<u64>,
-    ) -> Result<(), Status> {
-        let vote = request.vote;
-        match reply {
-            AppendEntriesResponse::Success => {
-                let last = request.entries.last().map(|entry| entry.log_id);
-                self.add(member, vote, last.or(request.prev_log_id));
-            }
-            AppendEntriesResponse::PartialSuccess(upto) => self.add(member, vote, *upto),
-            AppendEntriesResponse::Conflict => {
-                let known = self.0.lock().get(&member).copied();
-                if known.is_some_and(|(by, upto)| by == vote && request.prev_log_id <= upto) {
-                    return Err(guard::refuse(
-                        "a conflict with entries that it has confirmed",
-                    ));
-                }
-            }
-            AppendEntriesResponse::HigherVote(_) => {}
-        }
-        Ok(())
-    }
-}
-
-impl RaftNetwork<TypeConfig> for Client {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, BasicNode, RaftError<u64>>> {
-        let reply = self.ask(RaftMethod::Append, &rpc, &option).await?;
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let reply = self
+            .ask(RaftMethod::Append, &rpc, option.hard_ttl())
+            .await?;
         self.accept(guard::check_append_reply(&rpc, &reply))?;
-        let checked = self.confirmed.check_reply(self.target(), &rpc, &reply);
-        self.accept(checked)?;
-        Ok(reply)
+        Ok(match reply {
+            Appended::Success => Ok(rpc.last_log_id()),
+            Appended::Conflict => Err(AppendError::Conflict {
+                log_id: rpc.prev_log_id.expect("the guard has checked it"),
+                hint: None,
+            }),
+            Appended::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        rpc: InstallSnapshotRequest<TypeConfig>,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<
-        InstallSnapshotResponse<u64>,
-        RPCError<u64, BasicNode, RaftError<u64, InstallSnapshotError>>,
-    > {
-        let reply: Result<InstallSnapshotResponse<u64>, InstallSnapshotError> =
-            self.ask(RaftMethod::InstallSnapshot, &rpc, &option).await?;
-        if let Ok(reply) = &reply {
-            self.accept(guard::check_snapshot_reply(&rpc, &reply.vote))?;
-            if rpc.done && reply.vote <= rpc.vote {
-                let last = rpc.meta.last_log_id;
-                self.confirmed.add(self.target(), rpc.vote, last);
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let (attempt, limit) = (self.network.env.random_u64(), option.hard_ttl());
+        let sending = async {
+            for (index, data) in snapshot.snapshot.chunks(PART_BYTES).enumerate() {
+                let offset = index * PART_BYTES;
+                let part = Part {
+                    vote,
+                    meta: snapshot.meta.clone(),
+                    attempt,
+                    offset,
+                    data: data.to_vec(),
+                    done: offset + data.len() == snapshot.snapshot.len(),
+                };
+                let theirs: Vote = self.ask(RaftMethod::InstallSnapshot, &part, limit).await?;
+                self.accept(guard::check_vote_in_reply(&theirs, &vote))?;
+                if theirs > vote {
+                    return Ok(SnapshotResponse::new(theirs));
+                }
             }
+            Ok(SnapshotResponse::new(vote))
+        };
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            sent = sending => sent,
         }
-        let target = self.target();
-        reply.map_err(|error| RemoteError::new(target, RaftError::APIError(error)).into())
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RPCError<u64, BasicNode, RaftError<u64>>> {
-        let reply = self.ask(RaftMethod::Vote, &rpc, &option).await?;
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let reply = self.ask(RaftMethod::Vote, &rpc, option.hard_ttl()).await?;
         self.accept(guard::check_vote_reply(&rpc, &reply))?;
         Ok(reply)
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY_AFTER))
-    }
-}
-
-/// The largest snapshot. A map of a hundred thousand targets takes a tenth of it.
-const SNAPSHOT_BYTES_MAX: usize = 128 << 20;
-
-/// Answers the messages of the other members. Messages that no correct member sends are refused
-/// (`guard`).
-pub(super) struct Inbox {
-    own: u64,
-    raft: Raft<TypeConfig>,
-    log: LogStore,
-    /// Locked from the check of a message until openraft has the message, because the next one is
-    /// checked against its effect.
-    received: tokio::sync::Mutex<Received>,
-}
-
-/// The effects of earlier messages that openraft does not report.
-#[derive(Default)]
-struct Received {
-    /// The entry up to which the log here equals that of a leader, with the leader's vote.
-    accepted: Option<(Vote<u64>, LogId<u64>)>,
-    snapshot: Option<PartialSnapshot>,
-}
-
-/// A snapshot that is being received.
-struct PartialSnapshot {
-    meta: snapshot_store::Meta,
-    bytes: Vec<u8>,
-}
-
-impl Inbox {
-    pub(super) fn new(own: u64, raft: Raft<TypeConfig>, log: LogStore) -> Self {
-        Self {
-            own,
-            raft,
-            log,
-            received: tokio::sync::Mutex::default(),
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let limit = option.hard_ttl() + CONNECT_LIMIT;
+        let reply = self.ask(RaftMethod::PreVote, &rpc, limit).await?;
+        self.accept(guard::check_vote_reply(&rpc, &reply))?;
+        // If this were a lie, openraft would adopt a vote for itself without being a candidate.
+        if reply.vote.leader_id == rpc.vote.leader_id {
+            return Err(Unreachable::from_string("the election has begun already").into());
         }
+        Ok(reply)
     }
 
-    /// Answers one message.
-    ///
-    /// # Errors
-    /// Malformed for a message that no correct member sends; NotReady when openraft has stopped.
-    pub(super) async fn handle(&self, method: RaftMethod, body: &[u8]) -> Result<Vec<u8>, Status> {
-        let answered = match method {
-            RaftMethod::Append => self.append(body).await,
-            RaftMethod::Vote => self.vote(body).await,
-            RaftMethod::InstallSnapshot => self.snapshot(body).await,
-        };
-        answered.inspect_err(|status| {
-            if status.code == StatusCode::Malformed {
-                tracing::warn!(?method, %status, "refused a message");
-            }
-        })
+    async fn transfer_leader(
+        &mut self,
+        rpc: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self
+            .ask(RaftMethod::Transfer, &rpc, option.hard_ttl())
+            .await?)
     }
 
-    async fn append(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
-        let request: AppendEntriesRequest<TypeConfig> = decode(body)?;
-        let mut received = self.received.lock().await;
-        let known = self.follow(&received, &request.vote).await?;
-        known.check_append(&request, &|index| self.log.id_at(index))?;
-        let last = request.entries.last().map(|entry| entry.log_id);
-        let (vote, last) = (request.vote, last.or(request.prev_log_id));
-        let reply = self.raft.append_entries(request).await.map_err(stopped)?;
-        if let (AppendEntriesResponse::Success, Some(last)) = (&reply, last) {
-            let before = received.accepted.filter(|(by, _)| *by == vote);
-            let upto = before.map_or(last, |(_, upto)| upto.max(last));
-            received.accepted = Some((vote, upto));
-        }
-        Ok(codec::encode_body(&reply))
-    }
-
-    async fn vote(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
-        let request: VoteRequest<u64> = decode(body)?;
-        let received = self.received.lock().await;
-        let known = self.known(&received, &request.vote).await?;
-        known.check_vote(&request)?;
-        let reply = self.raft.vote(request).await;
-        Ok(codec::encode_body(&reply.map_err(stopped)?))
-    }
-
-    /// openraft would write a part at any offset. Here the parts must arrive in order, and the
-    /// snapshot is decoded before it replaces anything.
-    async fn snapshot(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
-        let request: InstallSnapshotRequest<TypeConfig> = decode(body)?;
-        let mut received = self.received.lock().await;
-        let known = self.follow(&received, &request.vote).await?;
-        known.check_snapshot(&request, &|index| self.log.id_at(index))?;
-        let answer = |answer: Result<InstallSnapshotResponse<u64>, InstallSnapshotError>| {
-            Ok(codec::encode_body(&answer))
-        };
-        let (vote, done) = (request.vote, request.done);
-        if vote < known.vote {
-            return answer(Ok(InstallSnapshotResponse { vote: known.vote }));
-        }
-        if let Err(mismatch) = add_part(&mut received.snapshot, request)? {
-            return answer(Err(mismatch.into()));
-        }
-        let Some(complete) = received.snapshot.take_if(|_| done) else {
-            return answer(Ok(InstallSnapshotResponse { vote: known.vote }));
-        };
-        state_machine::check_snapshot(&complete.meta, &complete.bytes)
-            .map_err(|error| guard::refuse(format!("an unreadable {error}")))?;
-        let snapshot = Snapshot {
-            meta: complete.meta,
-            snapshot: Box::new(Cursor::new(complete.bytes)),
-        };
-        let mut installing = pin!(self.raft.install_full_snapshot(vote, snapshot));
-        // The first poll passes the snapshot to openraft. The leader's heartbeats must not wait
-        // until it is installed.
-        let begun = poll_fn(|context| Poll::Ready(installing.as_mut().poll(context))).await;
-        drop(received);
-        let installed = match begun {
-            Poll::Ready(installed) => installed,
-            Poll::Pending => installing.await,
-        };
-        let vote = installed.map_err(stopped)?.vote;
-        answer(Ok(InstallSnapshotResponse { vote }))
-    }
-
-    /// Returns what a leader's message is checked against. A new leader is first acknowledged with
-    /// an empty message. Otherwise this member, if it still leads, could commit more entries
-    /// between the check of the message and its arrival.
-    async fn follow(&self, received: &Received, vote: &Vote<u64>) -> Result<Known, Status> {
-        let known = self.known(received, vote).await?;
-        known.check_leader(vote)?;
-        if *vote <= known.vote {
-            return Ok(known);
-        }
-        let nothing = AppendEntriesRequest {
-            vote: *vote,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let followed = self.raft.append_entries(nothing).await;
-        followed.map_err(stopped)?;
-        self.known(received, vote).await
-    }
-
-    /// Returns what a message with this vote is checked against.
-    async fn known(&self, received: &Received, vote: &Vote<u64>) -> Result<Known, Status> {
-        let own = self.own;
-        let accepted = received.accepted.filter(|(by, _)| by == vote);
-        let asked = self.raft.with_raft_state(move |state| Known {
-            own,
-            vote: *state.vote_ref(),
-            committed: state.committed,
-            configured: *state.membership_state.committed().log_id(),
-            accepted: accepted.map(|(_, upto)| upto),
-        });
-        asked.await.map_err(stopped)
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY_AFTER)))
     }
 }
 
-/// Adds a part. A mismatch makes the sender start again.
-///
-/// # Errors
-/// Malformed when the snapshot gets too large.
-fn add_part(
-    receiving: &mut Option<PartialSnapshot>,
-    request: InstallSnapshotRequest<TypeConfig>,
-) -> Result<Result<(), SnapshotMismatch>, Status> {
-    if request.offset == 0 {
-        *receiving = Some(PartialSnapshot {
-            meta: request.meta.clone(),
-            bytes: Vec::new(),
-        });
-    }
-    let segment = |offset| SnapshotSegmentId {
-        id: request.meta.snapshot_id.clone(),
-        offset,
-    };
-    let mismatch = SnapshotMismatch {
-        expect: segment(0),
-        got: segment(request.offset),
-    };
-    let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
-    let Some(known) = receiving
-        .as_mut()
-        .filter(|known| known.meta == request.meta && offset <= known.bytes.len())
-    else {
-        return Ok(Err(mismatch));
-    };
-    // A part is sent again if its reply was lost.
-    known.bytes.truncate(offset);
-    if offset.saturating_add(request.data.len()) > SNAPSHOT_BYTES_MAX {
-        *receiving = None;
-        let why = format!("a snapshot of more than {SNAPSHOT_BYTES_MAX} bytes");
-        return Err(guard::refuse(why));
-    }
-    known.bytes.extend(request.data);
-    Ok(Ok(()))
-}
-
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
+pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
     codec::decode_body(body).map_err(|error| Status::new(StatusCode::Malformed, error.to_string()))
 }
 

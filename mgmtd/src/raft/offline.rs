@@ -8,12 +8,13 @@ use std::{
 
 use common::env::Env;
 use openraft::{
-    BasicNode, CommittedLeaderId, LogId, Membership, RaftLogReader as _, StoredMembership, Vote,
+    BasicNode, Membership, RaftLogReader as _, StoredMembership,
     storage::{RaftLogStorage as _, RaftStateMachine as _},
 };
 use types::{codec, id::NodeId};
 
 use super::{
+    Vote, entry_id,
     log_store::LogStore,
     snapshot_store::{Meta, Saved, SnapshotStore},
     state_machine::StateMachine,
@@ -22,15 +23,12 @@ use crate::state::cluster::Cluster;
 
 /// The state after the entries that this member knows to be committed.
 pub(crate) async fn read(env: &Env, dir: &Path) -> io::Result<Cluster> {
-    let mut machine = StateMachine::open(env, SnapshotStore::open(env, dir).await?).await?;
+    let mut machine = StateMachine::open(SnapshotStore::open(env, dir).await?).await?;
     let mut log = LogStore::open(env, dir).await?;
-    let (applied, _) = machine.applied_state().await.map_err(io::Error::other)?;
-    let committed = log.read_committed().await.map_err(io::Error::other)?;
+    let (applied, _) = machine.applied_state().await?;
+    let committed = log.read_committed().await?;
     let [first, end] = [applied, committed].map(|id| id.map_or(0, |id| id.index + 1));
-    let entries = log
-        .try_get_log_entries(first..end.max(first))
-        .await
-        .map_err(io::Error::other)?;
+    let entries = log.try_get_log_entries(first..end.max(first)).await?;
     if entries
         .first()
         .is_some_and(|entry| entry.log_id.index != first)
@@ -39,7 +37,8 @@ pub(crate) async fn read(env: &Env, dir: &Path) -> io::Result<Cluster> {
             "its snapshot is missing, or older than its log",
         ));
     }
-    machine.apply(entries).await.map_err(io::Error::other)?;
+    let entries = entries.into_iter().map(|entry| Ok((entry, None)));
+    machine.apply(futures::stream::iter(entries)).await?;
     Ok(Cluster::clone(&machine.subscribe().borrow()))
 }
 
@@ -52,15 +51,15 @@ pub(crate) async fn write(
     state: &Cluster,
 ) -> io::Result<()> {
     let id = u64::from(member.0);
-    let last = LogId::new(CommittedLeaderId::new(1, id), 1);
+    let last = entry_id(1, id, 1);
     let members = Membership::new(
         vec![BTreeSet::from([id])],
         BTreeMap::from([(id, BasicNode::new(address))]),
-    );
+    )
+    .map_err(io::Error::other)?;
     let meta = Meta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), members),
-        snapshot_id: format!("recovered-{:016x}", env.random_u64()),
     };
     let state = codec::encode(state);
     SnapshotStore::open(env, dir)
@@ -68,8 +67,6 @@ pub(crate) async fn write(
         .save(Saved { meta, state })
         .await?;
     let mut log = LogStore::open(env, dir).await?;
-    log.save_vote(&Vote::new(1, id))
-        .await
-        .map_err(io::Error::other)?;
-    log.purge(last).await.map_err(io::Error::other)
+    log.save_vote(&Vote::new(1, id)).await?;
+    log.purge(last).await
 }

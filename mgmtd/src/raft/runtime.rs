@@ -6,8 +6,9 @@
 
 use std::{cell::RefCell, future::Future, time::Duration};
 
-use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
-use rand_08::{Error, RngCore, SeedableRng, rngs::StdRng};
+use openraft::{AsyncRuntime, OptionalSend};
+use openraft_rt_tokio::TokioRuntime as Tokio;
+use rand_010::{SeedableRng as _, rngs::StdRng};
 
 thread_local! {
     static FIXED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
@@ -19,41 +20,8 @@ pub fn fix_randomness(seed: u64) {
 }
 
 /// The runtime of openraft: tokio, with random numbers that a simulation can fix.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Runtime;
-
-/// The random number generator of this thread.
 #[derive(Debug)]
-pub(crate) struct ThreadRng;
-
-impl ThreadRng {
-    fn with<T>(draw: impl FnOnce(&mut dyn RngCore) -> T) -> T {
-        FIXED.with_borrow_mut(|fixed| match fixed {
-            Some(rng) => draw(rng),
-            None => draw(&mut rand_08::thread_rng()),
-        })
-    }
-}
-
-impl RngCore for ThreadRng {
-    fn next_u32(&mut self) -> u32 {
-        Self::with(|rng| rng.next_u32())
-    }
-
-    fn next_u64(&mut self) -> u64 {
-        Self::with(|rng| rng.next_u64())
-    }
-
-    fn fill_bytes(&mut self, dest: &mut [u8]) {
-        Self::with(|rng| rng.fill_bytes(dest));
-    }
-
-    fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Error> {
-        Self::with(|rng| rng.try_fill_bytes(dest))
-    }
-}
-
-type Tokio = TokioRuntime;
+pub(crate) struct Runtime(Tokio);
 
 impl AsyncRuntime for Runtime {
     type JoinError = <Tokio as AsyncRuntime>::JoinError;
@@ -62,10 +30,11 @@ impl AsyncRuntime for Runtime {
     type Instant = <Tokio as AsyncRuntime>::Instant;
     type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = ThreadRng;
-    type OneshotSender<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiverError = <Tokio as AsyncRuntime>::OneshotReceiverError;
-    type OneshotReceiver<T: OptionalSend> = <Tokio as AsyncRuntime>::OneshotReceiver<T>;
+    type ThreadLocalRng = StdRng;
+    type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
+    type Watch = <Tokio as AsyncRuntime>::Watch;
+    type Oneshot = <Tokio as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::Mutex<T>;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -101,17 +70,26 @@ impl AsyncRuntime for Runtime {
         Tokio::is_panic(join_error)
     }
 
-    fn thread_rng() -> ThreadRng {
-        ThreadRng
+    fn thread_rng() -> StdRng {
+        FIXED.with_borrow_mut(|fixed| match fixed {
+            Some(rng) => StdRng::from_rng(rng),
+            None => StdRng::from_rng(&mut Tokio::thread_rng()),
+        })
     }
 
-    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
-        Tokio::oneshot()
+    fn new(threads: usize) -> Self {
+        Self(Tokio::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rand_010::Rng as _;
+
     use super::*;
 
     #[test]

@@ -14,16 +14,16 @@ use std::{
 };
 
 use common::{env::Env, sync::Mutex};
-use openraft::{BasicNode, SnapshotMeta};
+use openraft::type_config::alias::SnapshotMetaOf;
 use serde::{Deserialize, Serialize};
 use types::codec;
 
-use super::log_file::sync_dir_of;
+use super::{TypeConfig, log_file::sync_dir_of};
 
 const MAGIC: [u8; 8] = *b"PNSTSNAP";
 const HEADER: usize = 12;
 
-pub(crate) type Meta = SnapshotMeta<u64, BasicNode>;
+pub(crate) type Meta = SnapshotMetaOf<TypeConfig>;
 
 /// A snapshot in the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -116,15 +116,13 @@ fn write(path: &Path, saved: &Saved) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::{CommittedLeaderId, LogId};
-
     use super::*;
+    use crate::raft::entry_id;
 
     fn saved(index: u64) -> Saved {
         Saved {
             meta: Meta {
-                last_log_id: Some(LogId::new(CommittedLeaderId::new(1, 1), index)),
-                snapshot_id: index.to_string(),
+                last_log_id: Some(entry_id(1, 1, index)),
                 ..Meta::default()
             },
             state: vec![7; 100],
@@ -140,7 +138,7 @@ mod tests {
         let again = SnapshotStore::open(&env, dir.path()).await.unwrap();
         again.save(saved(3)).await.unwrap();
         let loaded = again.load().await.unwrap().unwrap();
-        assert_eq!(loaded.meta.snapshot_id, "5");
+        assert_eq!(loaded.meta, saved(5).meta);
         assert_eq!(loaded.state, [7; 100]);
     }
 

@@ -5,16 +5,18 @@
 
 use std::{io, sync::Arc};
 
-use common::{env::Env, sync::Mutex};
+use common::sync::Mutex;
+use futures::{Stream, TryStreamExt as _};
 use openraft::{
-    BasicNode, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageError, StorageIOError, StoredMembership, storage::RaftStateMachine,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder, StoredMembership,
+    storage::{EntryResponder, RaftStateMachine},
+    type_config::alias::StoredMembershipOf,
 };
 use tokio::sync::watch;
 use types::codec;
 
 use super::{
-    TypeConfig,
+    Entry, LogId, Snapshot, TypeConfig,
     snapshot_store::{Meta, Saved, SnapshotStore},
 };
 use crate::{
@@ -24,8 +26,8 @@ use crate::{
 
 #[derive(Clone, Debug, Default)]
 struct Applied {
-    last: Option<LogId<u64>>,
-    membership: StoredMembership<u64, BasicNode>,
+    last: Option<LogId>,
+    membership: StoredMembershipOf<TypeConfig>,
     cluster: Cluster,
 }
 
@@ -33,7 +35,6 @@ struct Applied {
 /// share the same state; openraft uses them to build snapshots.
 #[derive(Clone, Debug)]
 pub(crate) struct StateMachine {
-    env: Env,
     applied: Arc<Mutex<Applied>>,
     snapshots: SnapshotStore,
     published: watch::Sender<Arc<Cluster>>,
@@ -42,14 +43,13 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     /// Loads the state from the newest snapshot.
-    pub(crate) async fn open(env: &Env, snapshots: SnapshotStore) -> io::Result<Self> {
+    pub(crate) async fn open(snapshots: SnapshotStore) -> io::Result<Self> {
         let applied = match snapshots.load().await? {
             Some(saved) => restore(&saved.meta, &saved.state)?,
             None => Applied::default(),
         };
         let published = watch::Sender::new(Arc::new(applied.cluster.clone()));
         Ok(Self {
-            env: env.clone(),
             applied: Arc::new(Mutex::new(applied)),
             snapshots,
             published,
@@ -98,7 +98,7 @@ pub(super) fn check_snapshot(meta: &Meta, state: &[u8]) -> io::Result<()> {
     restore(meta, state).map(drop)
 }
 
-fn apply_entry(applied: &mut Applied, entry: openraft::Entry<TypeConfig>) -> Outcome {
+fn apply_entry(applied: &mut Applied, entry: Entry) -> Outcome {
     applied.last = Some(entry.log_id);
     match entry.payload {
         EntryPayload::Blank => {}
@@ -111,27 +111,33 @@ fn apply_entry(applied: &mut Applied, entry: openraft::Entry<TypeConfig>) -> Out
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Self;
 
     async fn applied_state(
         &mut self,
-    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, BasicNode>), StorageError<u64>> {
+    ) -> io::Result<(Option<LogId>, StoredMembershipOf<TypeConfig>)> {
         let applied = self.applied.lock();
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError<u64>>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = openraft::Entry<TypeConfig>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let entries: Vec<_> = entries.try_collect().await?;
         let mut applied = self.applied.lock();
-        let outcomes = entries
-            .into_iter()
-            .map(|entry| apply_entry(&mut applied, entry))
-            .collect();
+        let mut answers = Vec::new();
+        for (entry, responder) in entries {
+            let outcome = apply_entry(&mut applied, entry);
+            answers.extend(responder.map(|responder| (responder, outcome)));
+        }
+        // Whoever gets an outcome must find its effect in the state.
         self.publish(&applied.cluster);
-        Ok(outcomes)
+        for (responder, outcome) in answers {
+            responder.send(outcome);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
@@ -144,59 +150,37 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<io::Cursor<Vec<u8>>>, StorageError<u64>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, BasicNode>,
-        snapshot: Box<io::Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<u64>> {
-        let fail =
-            |error: io::Error| StorageIOError::write_snapshot(Some(meta.signature()), &error);
-        let state = snapshot.into_inner();
-        let restored = restore(meta, &state).map_err(fail)?;
+    async fn install_snapshot(&mut self, meta: &Meta, state: Vec<u8>) -> io::Result<()> {
+        let restored = restore(meta, &state)?;
         let saved = Saved {
             meta: meta.clone(),
             state,
         };
-        self.snapshots.save(saved).await.map_err(fail)?;
+        self.snapshots.save(saved).await?;
         let mut applied = self.applied.lock();
         *applied = restored;
         self.publish(&applied.cluster);
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<u64>> {
-        let saved = self
-            .snapshots
-            .load()
-            .await
-            .map_err(|error| StorageIOError::read_snapshot(None, &error))?;
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let saved = self.snapshots.load().await?;
         Ok(saved.map(|saved| Snapshot {
             meta: saved.meta,
-            snapshot: Box::new(io::Cursor::new(saved.state)),
+            snapshot: saved.state,
         }))
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (meta, state) = {
             let applied = self.applied.lock();
-            let upto = applied
-                .last
-                .map_or_else(|| "empty".to_owned(), |id| id.to_string());
             let meta = Meta {
                 last_log_id: applied.last,
                 last_membership: applied.membership.clone(),
-                // Two snapshots of one entry may differ in bytes, so their ids must.
-                snapshot_id: format!("{upto}-{:016x}", self.env.random_u64()),
             };
             (meta, codec::encode(&applied.cluster))
         };
@@ -204,13 +188,10 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
             meta: meta.clone(),
             state: state.clone(),
         };
-        self.snapshots
-            .save(saved)
-            .await
-            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error))?;
+        self.snapshots.save(saved).await?;
         Ok(Snapshot {
             meta,
-            snapshot: Box::new(io::Cursor::new(state)),
+            snapshot: state,
         })
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use common::env::Env;
 use openraft::{
-    StorageError, StorageIOError,
-    testing::{StoreBuilder, Suite},
+    StorageError,
+    testing::log::{StoreBuilder, Suite},
 };
 use tempfile::TempDir;
 
@@ -16,19 +16,20 @@ use super::{
 struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, Arc<TempDir>> for Builder {
-    async fn build(&self) -> Result<(Arc<TempDir>, LogStore, StateMachine), StorageError<u64>> {
-        let fail = |error: std::io::Error| StorageError::from(StorageIOError::read(&error));
-        let dir = Arc::new(tempfile::tempdir().map_err(fail)?);
+    async fn build(
+        &self,
+    ) -> Result<(Arc<TempDir>, LogStore, StateMachine), StorageError<TypeConfig>> {
+        let dir = Arc::new(tempfile::tempdir().unwrap());
         let env = Env::real();
-        let log = LogStore::open(&env, dir.path()).await.map_err(fail)?;
+        let log = LogStore::open(&env, dir.path()).await.unwrap();
         log.allow_gaps();
-        let snapshots = SnapshotStore::open(&env, dir.path()).await.map_err(fail)?;
-        let machine = StateMachine::open(&env, snapshots).await.map_err(fail)?;
+        let snapshots = SnapshotStore::open(&env, dir.path()).await.unwrap();
+        let machine = StateMachine::open(snapshots).await.unwrap();
         Ok((dir, log, machine))
     }
 }
 
-#[test]
-fn the_store_passes_the_suite_of_openraft() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test(start_paused = true)]
+async fn the_store_passes_the_suite_of_openraft() {
+    Suite::test_all(Builder).await.unwrap();
 }

@@ -20,7 +20,7 @@ use crate::state::command::Registration;
 
 /// The same value as `MgmtdConfig::leadership_time`.
 const BOUND: Duration = Duration::from_millis(400);
-const ROUNDS: u32 = 12;
+const ROUNDS: u32 = 30;
 const STEP: Duration = Duration::from_millis(20);
 const STEPS_PER_ROUND: u32 = 100;
 
@@ -71,6 +71,14 @@ impl Peers for Wired {
         let reply = reply?;
         self.pass(peer.id, self.from, deadline).await?;
         Ok(Bytes::from(reply))
+    }
+
+    async fn connects(&self, peer: &Peer, deadline: Instant) -> bool {
+        self.pass(self.from, peer.id, deadline).await.is_ok()
+    }
+
+    async fn survey(&self, _: &Peer, _: &[NodeId], _: Instant) -> Option<BTreeSet<NodeId>> {
+        None
     }
 
     async fn heartbeat(
@@ -127,6 +135,20 @@ async fn start(env: &Env, id: NodeId, wires: &Arc<Wires>, shutdown: ShutdownSign
     }
 }
 
+async fn three(env: &Env) -> (Arc<Wires>, Vec<Running>, Shutdown) {
+    let (wires, shutdown) = (Arc::new(Wires::default()), Shutdown::new());
+    let mut running = Vec::new();
+    for id in (1..=3).map(NodeId) {
+        let one = start(env, id, &wires, shutdown.signal()).await;
+        wires.members.lock().insert(id, one.member.clone());
+        running.push(one);
+    }
+    let table: BTreeMap<NodeId, String> =
+        (1..=3).map(|id| (NodeId(id), format!("m{id}"))).collect();
+    running[0].member.initialize(&table).await.unwrap();
+    (wires, running, shutdown)
+}
+
 /// Cuts off one member in both directions or in one, or none.
 fn cut_at_random(env: &Env, wires: &Wires) {
     let one = NodeId(1 + u32::try_from(env.random_below(3)).unwrap());
@@ -170,24 +192,20 @@ async fn step(env: &Env, running: &[Running], proposal: Option<u32>) -> Option<u
 
 #[tokio::test(start_paused = true)]
 async fn at_most_one_member_leads_and_no_acknowledged_entry_is_lost() {
+    fix_randomness(23);
     let env = Env::seeded(23);
-    let (wires, shutdown) = (Arc::new(Wires::default()), Shutdown::new());
-    let mut running = Vec::new();
-    for id in (1..=3).map(NodeId) {
-        let one = start(&env, id, &wires, shutdown.signal()).await;
-        wires.members.lock().insert(id, one.member.clone());
-        running.push(one);
-    }
-    let table: BTreeMap<NodeId, String> =
-        (1..=3).map(|id| (NodeId(id), format!("m{id}"))).collect();
-    for one in &running {
-        one.member.initialize(&table).await.unwrap();
-    }
+    let (wires, running, shutdown) = three(&env).await;
     let (mut next, mut acknowledged) = (100, Vec::new());
     for _ in 0..ROUNDS {
         cut_at_random(&env, &wires);
         for index in 0..STEPS_PER_ROUND {
             next += 1;
+            // The successor may be cut off, or lack entries.
+            if env.random_below(150) == 0
+                && let Some(one) = running.iter().find(|one| one.leadership.resign())
+            {
+                one.member.transfer(NodeId(one.member.id().0 % 3 + 1)).await;
+            }
             let proposal = (index % 10 == 0).then_some(next);
             acknowledged.extend(step(&env, &running, proposal).await);
         }
@@ -208,4 +226,42 @@ async fn at_most_one_member_leads_and_no_acknowledged_entry_is_lost() {
         assert!(first.routing.nodes.contains_key(&NodeId(id)), "lost {id}");
     }
     shutdown.trigger();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_successor_that_does_not_take_over_costs_one_election() {
+    let env = Env::seeded(24);
+    let (wires, running, _shutdown) = three(&env).await;
+    env.sleep(Duration::from_secs(1)).await;
+    wires.members.lock().remove(&NodeId(2));
+    running[1].member.stop().await;
+    assert!(running[0].leadership.resign());
+    running[0].member.transfer(NodeId(2)).await;
+    env.sleep(Duration::from_secs(1)).await;
+    assert_eq!(step(&env, &running, Some(7)).await, Some(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_of_several_parts_arrives() {
+    let env = Env::seeded(25);
+    let (wires, running, _shutdown) = three(&env).await;
+    env.sleep(Duration::from_secs(1)).await;
+    wires.cut.lock().insert((NodeId(1), NodeId(3)));
+    for id in 100..170 {
+        let large = Command::RegisterNode(Registration {
+            id: NodeId(id),
+            kind: NodeKind::Storage,
+            addresses: Vec::new(),
+            tags: vec!["t".repeat(512); 64],
+        });
+        running[0]
+            .member
+            .propose(large, env.now() + BOUND)
+            .await
+            .unwrap();
+        env.sleep(STEP).await;
+    }
+    wires.cut.lock().clear();
+    env.sleep(Duration::from_secs(5)).await;
+    assert!(running[0].member.cluster() == running[2].member.cluster());
 }

@@ -157,7 +157,7 @@ impl AccessList {
     /// The managers to accept in addition to the list.
     async fn managers(&self, mut known: Principals) -> Principals {
         let (members, own) = (self.member.members(), self.member.id());
-        // A manager without a vote never notices that its leader is gone.
+        // A manager without a vote is joining or leaving, so it keeps asking the others.
         let leader = self.member.leader();
         if let Some(leader) = leader.filter(|_| members.voters.contains_key(&own)) {
             known.retain(|_, manager| manager.node == Some(leader));

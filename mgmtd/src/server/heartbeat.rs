@@ -41,7 +41,7 @@ impl Heartbeats {
         heartbeat: &Heartbeat,
         deadline: Instant,
     ) -> Result<HeartbeatReply, Status> {
-        match self.member.leader() {
+        match self.member.last_leader() {
             Some(leader) if leader != self.member.id() => {
                 let leader = self.peer(leader);
                 self.peers.heartbeat(&leader, heartbeat, deadline).await

@@ -1,10 +1,14 @@
 //! The requests that a manager answers, from other nodes and clients and from the other managers.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use common::env::Instant;
+use futures::future::join_all;
 use net::{Endpoint, Incoming, Router};
 use types::{
     access::{Roles, at_with_key_of},
@@ -30,30 +34,41 @@ use types::{
     user::Identity,
 };
 
-use super::audit;
+use super::{audit, pass_on::PassedRequest};
 use crate::{
-    manager::{Manager, Paced, check_node, check_sender},
+    manager::{Manager, Paced, SURVEYED_MAX, check_node, check_sender},
     raft::{Peer, Peers, RaftMember, RaftMethod, membership::Membership},
     state::command::Asked,
 };
 
-macro_rules! raft_methods {
-    ($($name:ident = $number:literal, $label:literal, $method:ident;)*) => {$(
-        /// A message of openraft. The network does not interpret it.
-        enum $name {}
+/// More than the largest packet of Ethernet.
+static LARGE: [u8; 10 << 10] = [0; _];
+
+/// Declares a method that managers call on each other.
+macro_rules! between_managers {
+    ($(#[$doc:meta])* $name:ident = $number:literal, $label:literal,
+     $request:ty => $response:ty) => {
+        $(#[$doc])*
+        pub(super) enum $name {}
 
         impl Rpc for $name {
             const SERVICE: Service = Service::Raft;
             const METHOD: u16 = $number;
             const NAME: &'static str = $label;
             const CALLERS: Roles = callers::MANAGERS;
-            type Request = Bytes;
-            type Response = Bytes;
+            type Request = $request;
+            type Response = $response;
         }
-    )*
+    };
+}
+
+macro_rules! raft_methods {
+    ($($name:ident = $number:literal, $label:literal, $method:ident;)*) => {
+        $(between_managers!($name = $number, $label, Bytes => Bytes);)*
 
         fn raft_routes(member: &Arc<RaftMember>, membership: &Arc<Membership>) -> Router<RaftState> {
             Router::with_state(&(member.clone(), membership.clone()))
+                .on::<Echo, _>(async |_, _, _| Ok(Bytes::from_static(&LARGE)))
                 $(.on::<$name, _>(|state, message, _| raft(state, RaftMethod::$method, message)))*
         }
     };
@@ -63,6 +78,20 @@ raft_methods! {
     RaftAppend = 1, "raft.append", Append;
     RaftVote = 2, "raft.vote", Vote;
     RaftInstallSnapshot = 3, "raft.install_snapshot", InstallSnapshot;
+    RaftPreVote = 4, "raft.pre_vote", PreVote;
+    RaftTransfer = 5, "raft.transfer", Transfer;
+}
+between_managers! {
+    /// Carries large packets in both directions.
+    Echo = 6, "raft.echo", Bytes => Bytes
+}
+between_managers! {
+    /// Returns those of the nodes that the receiver reaches (protocol GR8).
+    Survey = 7, "raft.survey", Vec<NodeId> => BTreeSet<NodeId>
+}
+between_managers! {
+    /// Answers a request that a follower has got. The inner error is meant for the client.
+    Passed = 8, "raft.passed", PassedRequest => Result<Vec<u8>, Status>
 }
 
 type RaftState = (Arc<RaftMember>, Arc<Membership>);
@@ -89,6 +118,24 @@ pub(crate) fn routes(
         .merge(raft_routes(member, membership))
         .merge(namespace_routes(manager))
         .merge(membership_routes(membership))
+}
+
+/// Routes the questions of the leader about whom this manager reaches.
+pub(super) fn survey_routes(
+    member: &Arc<RaftMember>,
+    peers: &Arc<NetPeers>,
+) -> Router<(Arc<RaftMember>, Arc<NetPeers>)> {
+    Router::with_state(&(member.clone(), peers.clone())).on::<Survey, _>(
+        async |(member, peers), mut nodes, incoming| {
+            // The rest of the time is for the reply.
+            let deadline = incoming.started + (incoming.deadline - incoming.started) * 3 / 4;
+            nodes.truncate(SURVEYED_MAX);
+            let tests = nodes
+                .into_iter()
+                .map(|id| peers.reach(&member, id, deadline));
+            Ok(join_all(tests).await.into_iter().flatten().collect())
+        },
+    )
 }
 
 fn state_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
@@ -355,16 +402,33 @@ impl NetPeers {
         }
     }
 
+    fn address(&self, peer: &Peer) -> String {
+        let configured = self.configured.get(&peer.id).unwrap_or(&peer.address);
+        at_with_key_of(configured, &peer.address)
+    }
+
+    /// Returns the id of a node if this manager reaches it.
+    async fn reach(&self, member: &RaftMember, id: NodeId, deadline: Instant) -> Option<NodeId> {
+        if let Some(address) = member.members().address(id).cloned() {
+            return self
+                .connects(&Peer { id, address }, deadline)
+                .await
+                .then_some(id);
+        }
+        let cluster = member.cluster();
+        let address = cluster.routing.nodes.get(&id)?.address().ok()??;
+        let answer = net::probe::release(&self.endpoint, address, deadline).await;
+        answer.is_ok().then_some(id)
+    }
+
     async fn ask<M: Rpc>(
         &self,
         peer: &Peer,
         request: &M::Request,
         deadline: Instant,
     ) -> Result<M::Response, Status> {
-        let configured = self.configured.get(&peer.id).unwrap_or(&peer.address);
-        let address = at_with_key_of(configured, &peer.address);
         self.endpoint
-            .ask::<M>(&address, &self.caller, request, deadline)
+            .ask::<M>(&self.address(peer), &self.caller, request, deadline)
             .await
     }
 }
@@ -382,11 +446,33 @@ impl Peers for NetPeers {
         match method {
             RaftMethod::Append => self.ask::<RaftAppend>(peer, &message, deadline).await,
             RaftMethod::Vote => self.ask::<RaftVote>(peer, &message, deadline).await,
+            RaftMethod::PreVote => self.ask::<RaftPreVote>(peer, &message, deadline).await,
+            RaftMethod::Transfer => self.ask::<RaftTransfer>(peer, &message, deadline).await,
             RaftMethod::InstallSnapshot => {
                 self.ask::<RaftInstallSnapshot>(peer, &message, deadline)
                     .await
             }
         }
+    }
+
+    async fn connects(&self, peer: &Peer, deadline: Instant) -> bool {
+        // This endpoint has no connections yet. Old ones can outlive a change of a firewall.
+        let (endpoint, large) = (self.endpoint.for_one_thread(), Bytes::from_static(&LARGE));
+        endpoint
+            .ask::<Echo>(&self.address(peer), &self.caller, &large, deadline)
+            .await
+            .is_ok()
+    }
+
+    async fn survey(
+        &self,
+        peer: &Peer,
+        nodes: &[NodeId],
+        deadline: Instant,
+    ) -> Option<BTreeSet<NodeId>> {
+        self.ask::<Survey>(peer, &nodes.to_vec(), deadline)
+            .await
+            .ok()
     }
 
     async fn heartbeat(

@@ -69,7 +69,7 @@ messages! {
     meta::Unreserve, meta::Answer, meta::GetLimits,
     meta::ProvideTree, meta::FindInnerTree, meta::RaiseLimits, meta::RemoveInnerTree,
     meta::Thaw, meta::ShareLayers, meta::GetLayerCapability, meta::IsLayerUsed, storage::SealLayers,
-    manager::SendFilesets, manager::ClaimNode,
+    manager::SendFilesets, manager::ClaimNode, manager::PassOn,
     meta::SetFileset, meta::GetFileset, meta::RemoveFileset, meta::ListFilesets, meta::CreateSnapshot, meta::RemoveSnapshot,
     meta::ListSnapshots, meta::DiffSnapshots, meta::BeginClone, meta::ContinueClone, meta::ProvideClone,
     meta::ListTrash, meta::RestoreTrash, meta::RestoreSnapshot, meta::EmptyTrash,

@@ -202,9 +202,10 @@ const ALLOWED: [(&str, &[&str]); 36] = [
 ];
 
 /// External crates that only one of our crates may use, so that they can be replaced.
-const CONFINED: [(&str, &[&str]); 8] = [
+const CONFINED: [(&str, &[&str]); 9] = [
     ("foundationdb", &["kv-fdb", "features"]),
     ("openraft", &["mgmtd"]),
+    ("openraft-rt-tokio", &["mgmtd"]),
     ("fuse-abi", &["fuse-session"]),
     ("io-uring", &["engine"]),
     ("object_store", &["mover"]),

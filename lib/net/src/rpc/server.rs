@@ -22,7 +22,7 @@ use types::{
     codec,
     envelope::encode_reply,
     id::{ClientId, InodeId},
-    rpc::{BulkIndex, Caller, Rpc, Service},
+    rpc::{BulkIndex, Caller, Method, Rpc, Service},
     status::{Status, StatusCode},
 };
 
@@ -92,6 +92,28 @@ impl fmt::Debug for Incoming {
 }
 
 impl Incoming {
+    /// Makes this the request of another client, for which the sender has passed it on. Checks it
+    /// like one that comes from that client directly (protocol GR13).
+    ///
+    /// # Errors
+    /// `Unauthorized`
+    pub fn on_behalf_of(
+        self,
+        client: Option<Identified>,
+        method: &Method,
+        body: Bytes,
+    ) -> Result<Self, Status> {
+        check_caller(client.as_ref(), Some(method.callers), method.name)?;
+        Ok(Self {
+            service: method.service,
+            method: method.number,
+            caller: limit(client.as_ref(), self.caller)?,
+            identified: client.map(Arc::new),
+            body,
+            ..self
+        })
+    }
+
     /// The limits of the client, if it has a grant.
     pub fn limited(&self) -> Option<&Limited> {
         self.identified.as_ref()?.limited.as_ref()

@@ -26,6 +26,7 @@ use crate::{
     namespace::session::ClientSession,
     report::{ServerDetails, ServerReport},
     rpc::{
+        Rpc as _,
         access::{
             AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
             SetAdmissionRequest, WatchPrincipalsRequest,
@@ -165,6 +166,39 @@ methods! { Mgmtd:
     /// Makes the caller the process whose heartbeats count for a node, unless another one may still
     /// serve (protocol M13).
     ClaimNode = 58, "mgmtd.claim_node", Claim => ClaimReply, by SERVERS;
+    /// Passes a request on to the leader, and returns its encoded reply (protocol GR13).
+    PassOn = 59, "mgmtd.pass_on", PassOnRequest => Vec<u8>, by ALL;
+}
+
+/// The methods that a follower passes on: those that mounts, metadata servers and movers need.
+pub const PASSED_ON: &[u16] = &[
+    WatchRouting::METHOD,
+    WatchPrincipals::METHOD,
+    ExtendClientSession::METHOD,
+    EndClientSession::METHOD,
+    ListClientSessions::METHOD,
+    ReportWaits::METHOD,
+    ReportUsage::METHOD,
+    GetSpace::METHOD,
+    TakeVersion::METHOD,
+    RecordNamespace::METHOD,
+    RecordStoredNamespace::METHOD,
+    ClaimNode::METHOD,
+    SendHeartbeat::METHOD,
+    SendReport::METHOD,
+    SendDetails::METHOD,
+    SendFilesets::METHOD,
+];
+
+/// See `PassOn`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassOnRequest {
+    /// The leader that the follower has named. If another one leads now, the caller is sent there.
+    pub leader: String,
+    /// One of `PASSED_ON`.
+    pub method: u16,
+    /// The encoded request.
+    pub body: Vec<u8>,
 }
 
 /// See `RecordStoredNamespace`.

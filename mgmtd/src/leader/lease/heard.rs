@@ -78,7 +78,7 @@ impl Heard {
 
     /// Returns when a node was last heard from. If never, it could have been when this leader
     /// began.
-    pub(super) fn last_heard(&self, node: NodeId) -> Instant {
+    pub(crate) fn last_heard(&self, node: NodeId) -> Instant {
         let lease = self.nodes.get(&node);
         lease.map_or(self.began, |lease| lease.renewed)
     }
