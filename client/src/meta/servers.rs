@@ -246,8 +246,8 @@ impl Servers {
         }
     }
 
-    /// A server that is cut off from its log keeps its requests, and cannot know that another one has
-    /// taken over (protocol GR12).
+    /// A server that is cut off from its log keeps its requests, and cannot know that another one
+    /// has taken over (protocol GR12).
     fn note_term(&self, address: &Arc<str>, is_granted: bool) {
         let mut state = self.state.lock();
         if let Some((_, has_failed)) = state.home.as_mut().filter(|(home, _)| home == address) {

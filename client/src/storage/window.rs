@@ -263,7 +263,8 @@ impl Window {
                 other.is_stuck |= other.sent + HORIZON.max(2 * took) < ended.sent;
             }
         }
-        // After one round of requests, this has scaled the window by `horizon / took`, or doubled it.
+        // After one round of requests, this has scaled the window by `horizon / took`, or doubled
+        // it.
         let scaled =
             ended.bytes as u128 * self.horizon.as_micros() / took.max(self.horizon / 2).as_micros();
         let scaled = usize::try_from(scaled).unwrap_or(ended.bytes);
@@ -301,8 +302,8 @@ mod tests {
             .unwrap()
     }
 
-    /// Sends 1 MiB to each of 1,000 chains, over a link that takes `each` for that. Returns how long
-    /// all of it has taken, and the slowest request.
+    /// Sends 1 MiB to each of 1,000 chains, over a link that takes `each` for that. Returns how
+    /// long all of it has taken, and the slowest request.
     async fn burst(each: Duration, latency: Duration) -> (Duration, Duration) {
         let env = Env::seeded(1);
         let (windows, link, began) = (Windows::new(&env), tokio::sync::Mutex::new(()), env.now());

@@ -31,11 +31,14 @@ use crate::{RoutingCache, is_silence};
 const TICK: Duration = Duration::from_millis(500);
 /// A probe has failed if no attempt that began in this time has passed.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The longest attempt on a link that is slow, but not dead.
+const LIMIT: Duration = Duration::from_secs(10);
 /// The pause after an attempt that has failed.
 const PAUSE: Duration = Duration::from_millis(250);
 /// A link whose probe has taken more microseconds is probed more often.
 const SLOW_MICROS: u32 = 20_000;
-/// The fastest of so many probes counts, so that a link is not slow because it is busy for a moment.
+/// The fastest of so many probes counts, so that a link is not slow because it is busy for a
+/// moment.
 const SAMPLES: usize = 5;
 
 /// Probes servers. Clones share the results.
@@ -188,7 +191,7 @@ impl Prober {
         let first = self.env.now();
         let (began, result) = loop {
             let began = self.env.now();
-            match probe::echo(&self.env, &self.endpoint, &address).await {
+            match probe::echo(&self.endpoint, &address, began + LIMIT).await {
                 Ok(took) => {
                     break (
                         began,

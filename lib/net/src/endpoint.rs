@@ -203,6 +203,10 @@ impl Endpoint {
         self.0.pool.disconnect(address);
     }
 
+    pub(crate) fn env(&self) -> &Env {
+        &self.0.env
+    }
+
     /// The pool that buffers for bulk data come from.
     pub fn buffers(&self) -> &BufPool {
         &self.0.buffers

@@ -60,16 +60,21 @@ pub async fn release(
         .await
 }
 
-/// Sends several large packets to a server and back (protocol GR2). Returns how long that has taken.
-/// The connection is a new one, so that nothing is queued before them.
+/// Sends several large packets to a server and back (protocol GR2). Returns how long that has
+/// taken. The connection is a new one, because old ones have queues, and can outlive a change of a
+/// firewall.
 ///
 /// # Errors
 /// When no connection can be made, or it makes no progress.
-pub async fn echo(env: &Env, endpoint: &Endpoint, address: &str) -> Result<Duration, Status> {
+pub async fn echo(
+    endpoint: &Endpoint,
+    address: &str,
+    deadline: Instant,
+) -> Result<Duration, Status> {
     static ZEROS: [u8; ECHO_BYTES] = [0; _];
-    let (endpoint, deadline) = (
+    let (env, endpoint) = (
+        endpoint.env(),
         endpoint.with_own_connections(Purpose::Shared),
-        env.now() + LIMIT,
     );
     endpoint.connection_to(address, 0, deadline).await?;
     let (began, bytes) = (env.now(), Bytes::from_static(&ZEROS));

@@ -16,8 +16,8 @@ pub struct RequestFields {
     /// For a metadata server: an earlier attempt of the request may still be under way
     /// (protocol N2).
     pub is_repeated: bool,
-    /// For a metadata server: the client's writes stand still, so others would wait for each file on
-    /// which it gets a write lease (protocol GR11).
+    /// For a metadata server: the client's writes stand still, so others would wait for each file
+    /// on which it gets a write lease (protocol GR11).
     pub declines_write_lease: bool,
     /// In a read of chunks: the client compares the bytes with their checksum, and reads them again
     /// without this flag if they differ. So the storage node need not look at them (protocol ZC4).

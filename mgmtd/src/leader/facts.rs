@@ -52,8 +52,8 @@ pub struct JobSettings {
     pub delete_after_ms: u64,
     /// The most copies at a time; chains that lack replicas can exceed it.
     pub moves_max: u32,
-    /// A disk, node or link that was set aside returns when it has worked for this long, or up to 60
-    /// times as long if that happens again. With 0, no serving replica is set aside.
+    /// A disk, node or link that was set aside returns when it has worked for this long, or up to
+    /// 60 times as long if that happens again. With 0, no serving replica is set aside.
     pub set_aside_ms: u32,
 }
 

@@ -1,8 +1,8 @@
 //! Stores the newest snapshot of a member in one file, which is replaced by a rename.
 //!
 //! ```text
-//! file = "PNSTSNAP" | u32 crc32c(body), little-endian | body (postcard: openraft's meta, then the state's bytes)
-//! ```
+//! file = "PNSTSNAP" | u32 crc32c(body), little-endian | body (postcard: openraft's meta, then the
+//! state's bytes) ```
 //!
 //! Invariant: an older snapshot never replaces a newer one, in whatever order writers finish.
 

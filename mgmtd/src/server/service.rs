@@ -41,9 +41,6 @@ use crate::{
     state::command::Asked,
 };
 
-/// More than the largest packet of Ethernet.
-static LARGE: [u8; 10 << 10] = [0; _];
-
 /// Declares a method that managers call on each other.
 macro_rules! between_managers {
     ($(#[$doc:meta])* $name:ident = $number:literal, $label:literal,
@@ -68,7 +65,6 @@ macro_rules! raft_methods {
 
         fn raft_routes(member: &Arc<RaftMember>, membership: &Arc<Membership>) -> Router<RaftState> {
             Router::with_state(&(member.clone(), membership.clone()))
-                .on::<Echo, _>(async |_, _, _| Ok(Bytes::from_static(&LARGE)))
                 $(.on::<$name, _>(|state, message, _| raft(state, RaftMethod::$method, message)))*
         }
     };
@@ -80,10 +76,6 @@ raft_methods! {
     RaftInstallSnapshot = 3, "raft.install_snapshot", InstallSnapshot;
     RaftPreVote = 4, "raft.pre_vote", PreVote;
     RaftTransfer = 5, "raft.transfer", Transfer;
-}
-between_managers! {
-    /// Carries large packets in both directions.
-    Echo = 6, "raft.echo", Bytes => Bytes
 }
 between_managers! {
     /// Returns those of the nodes that the receiver reaches (protocol GR8).
@@ -456,10 +448,7 @@ impl Peers for NetPeers {
     }
 
     async fn connects(&self, peer: &Peer, deadline: Instant) -> bool {
-        // This endpoint has no connections yet. Old ones can outlive a change of a firewall.
-        let (endpoint, large) = (self.endpoint.for_one_thread(), Bytes::from_static(&LARGE));
-        endpoint
-            .ask::<Echo>(&self.address(peer), &self.caller, &large, deadline)
+        net::probe::echo(&self.endpoint, &self.address(peer), deadline)
             .await
             .is_ok()
     }

@@ -24,8 +24,8 @@ const FETCH_LIMIT: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Follows the map until shutdown. Each target of this node gets three tasks: one follows its
-    /// public state, one resyncs its successor, and one confirms versions with the head. A member of
-    /// a group has another one that decodes the shards that it lacks.
+    /// public state, one resyncs its successor, and one confirms versions with the head. A member
+    /// of a group has another one that decodes the shards that it lacks.
     pub(crate) async fn follow_maps(self: Arc<Self>, mut end: ShutdownSignal) {
         if let Some(damages) = self.damages.lock().take() {
             let run = repair::run(self.clone(), damages, end.clone());

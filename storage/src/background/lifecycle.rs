@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::shutdown::ShutdownSignal;
+use common::{env::Mistake, shutdown::ShutdownSignal};
 use engine::Engine;
 use types::{
     chain::Chain,

@@ -37,7 +37,8 @@ def deaf_follower(world):
 def deaf_leader(world):
     """The leading manager accepts no connections"""
     world.deafen(host := world.leader())
-    return broken(host)
+    # It cannot learn who leads now, so its heartbeats end too.
+    return Expected(f"node-(away|unreachable): .*{host.ip}:")
 
 
 @fault
@@ -141,6 +142,6 @@ def flapping(world):
 
 @fault
 def slow_port(world):
-    """The port of a storage node carries only 3 Mbit/s"""
-    (host := world.chain()[0]).limit(3)
+    """The port of a storage node carries only 10 Mbit/s"""
+    (host := world.chain()[0]).limit(10)
     return Expected(f"node-slow: .*{host.ip}:", named_within=45)

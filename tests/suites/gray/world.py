@@ -35,10 +35,10 @@ class Host:
             run(*place, "tc", "qdisc", "add", "dev", device, *bucket)
             self.repairs.callback(run, *place, "tc", "qdisc", "del", "dev", device, "root")
 
-    def traffic(self):
-        """The bytes that the host has sent and received."""
+    def received(self):
+        """The bytes that the host has received, without the headers of Ethernet, IP and TCP."""
         port = json.loads(run("ip", "-json", "-stats", "link", "show", self.name))[0]["stats64"]
-        return port["rx"]["bytes"], port["tx"]["bytes"]
+        return port["tx"]["bytes"] - 66 * port["tx"]["packets"]
 
     def make_disk(self):
         self.disk = Path(f"{self.name}-disk").resolve()

@@ -169,7 +169,8 @@ impl Observations {
         }
     }
 
-    /// The cluster seems overloaded, so nodes that have just returned were not late by their own fault.
+    /// The cluster seems overloaded, so nodes that have just returned were not late by their own
+    /// fault.
     pub(super) fn excuse(&mut self, now: Instant) {
         for Observed { flaps, .. } in self.servers.values_mut() {
             if flaps[0].is_some_and(|last| now < last + SETTLING) {

@@ -4,7 +4,10 @@
 //! Invariant: a verdict never takes a serving target out. It only asks the target's node to do so,
 //! and only if a target without a verdict remains. So a wrong one costs speed, and no data.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use common::env::Instant;
 use types::{
@@ -64,6 +67,23 @@ pub(crate) struct Verdicts {
     earlier: BTreeMap<Part, (usize, Instant)>,
 }
 
+/// How much more may be set aside for one kind of reason.
+struct Budget {
+    disks_left: usize,
+    nodes: BTreeSet<NodeId>,
+}
+
+impl Budget {
+    fn take(&mut self, node: NodeId, disks: usize) -> bool {
+        let fits = disks <= self.disks_left || self.nodes.iter().all(|it| *it == node);
+        if fits {
+            self.disks_left = self.disks_left.saturating_sub(disks);
+            self.nodes.insert(node);
+        }
+        fits
+    }
+}
+
 impl Part {
     fn is_on(self, node: NodeId) -> bool {
         match self {
@@ -120,47 +140,50 @@ impl Verdicts {
         heard: &Heard,
         routing: &RoutingInfo,
     ) {
-        for (part, mut verdict) in self.parts.clone() {
+        if first.is_zero() || self.parts.is_empty() {
+            return self.parts.values_mut().for_each(|it| it.probation = None);
+        }
+        let is_storage = |id: &NodeId| {
+            routing
+                .nodes
+                .get(id)
+                .is_some_and(|it| it.kind == NodeKind::Storage)
+        };
+        let all: usize = routing
+            .nodes
+            .keys()
+            .copied()
+            .filter(is_storage)
+            .map(|id| heard.disks_of(id).len())
+            .sum();
+        let mut budgets = [SLOW_SHARE, BROKEN_SHARE].map(|share| Budget {
+            disks_left: all / share,
+            nodes: BTreeSet::new(),
+        });
+        let mut current: Vec<_> = self
+            .parts
+            .iter_mut()
+            .filter(|(_, it)| it.is_current())
+            .collect();
+        // Those that are aside already use the budgets first.
+        current.sort_by_key(|(_, it)| it.probation.is_none());
+        for (part, verdict) in current {
             let is_broken = verdict.evidence.is_broken();
-            if first.is_zero() {
-                verdict.probation = None;
-            } else if verdict.probation.is_none() && self.has_room(part, is_broken, heard, routing)
-            {
-                let (count, last) = self.earlier.entry(part).or_insert((0, now));
+            let budget = &mut budgets[usize::from(is_broken)];
+            let fits = match *part {
+                Part::Node(node) => {
+                    is_storage(&node) && budget.take(node, heard.disks_of(node).len())
+                }
+                Part::Disk(at) => budget.take(at.node, 1),
+                Part::Link(..) => true,
+            };
+            if fits && verdict.probation.is_none() {
+                let (count, last) = self.earlier.entry(*part).or_insert((0, now));
                 let step = (*count + usize::from(!is_broken)).min(PROBATIONS.len() - 1);
                 (*count, *last) = (*count + 1, now);
                 verdict.probation = Some(first * PROBATIONS[step]);
-                tracing::warn!(?part, evidence = ?verdict.evidence, "a part is set aside");
             }
-            self.parts.insert(part, verdict);
         }
-    }
-
-    fn has_room(&self, new: Part, is_broken: bool, heard: &Heard, routing: &RoutingInfo) -> bool {
-        let (Part::Node(node) | Part::Disk(Location { node, .. })) = new else {
-            return true;
-        };
-        let storage = routing
-            .nodes
-            .values()
-            .filter(|it| it.kind == NodeKind::Storage);
-        let alike = self.parts.iter().filter(|(_, it)| {
-            it.probation.is_some() && it.is_current() && it.evidence.is_broken() == is_broken
-        });
-        let disks = |part: &Part| match *part {
-            Part::Node(node) => heard.disks_of(node).len(),
-            Part::Disk(_) => 1,
-            Part::Link(..) => 0,
-        };
-        let mut aside = alike
-            .map(|(part, _)| part)
-            .chain([&new])
-            .filter(|part| disks(part) > 0);
-        let all: usize = storage.clone().map(|it| heard.disks_of(it.id).len()).sum();
-        let share = if is_broken { BROKEN_SHARE } else { SLOW_SHARE };
-        storage.clone().any(|it| it.id == node)
-            && (share * aside.clone().map(disks).sum::<usize>() <= all
-                || aside.all(|part| part.is_on(node)))
     }
 
     /// Whether a metadata server is broken, and another one could serve.
