@@ -26,6 +26,7 @@ use types::{
             CapabilityRequest, Follow, FollowReply, FollowRequest, GetCapability,
             GetLayerCapability, LayerCapabilityRequest,
         },
+        storage::UpdateChunks,
     },
     status::{Detail, Status, StatusCode},
     user::Identity,
@@ -345,7 +346,7 @@ impl MetaClient {
             grant: None,
             fields: RequestFields {
                 term,
-                declines_write_lease: shared.routing.has_long_wait(crate::storage::UPDATE),
+                declines_write_lease: shared.routing.has_long_wait(UpdateChunks::NAME),
                 ..RequestFields::default()
             },
         };

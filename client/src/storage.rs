@@ -69,9 +69,6 @@ pub use self::{
 /// Requests of one operation that are under way at a time: enough to use every chain of a stripe.
 const PARTS_MAX: usize = 16;
 
-/// The name of updates in logs and metrics.
-pub(crate) const UPDATE: &str = "storage.update";
-
 /// Time limits, and how replicas are chosen. Only tests need anything but the defaults.
 #[derive(Clone, Debug)]
 pub struct StorageOptions {

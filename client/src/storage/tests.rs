@@ -47,6 +47,15 @@ impl Fixture {
         Self::with(StorageOptions::default()).await
     }
 
+    /// Its operations outlast an attempt at a node that runs, but does not answer.
+    async fn patient() -> Self {
+        Self::with(StorageOptions {
+            operation_limit: 2 * types::timeouts::UPDATE_ATTEMPT_LIMIT,
+            ..StorageOptions::default()
+        })
+        .await
+    }
+
     async fn with(options: StorageOptions) -> Self {
         let env = Env::seeded(5);
         let pool = BufPool::new(8 << 20);
@@ -321,7 +330,7 @@ async fn a_replica_that_hangs_is_left_when_the_chain_goes_on_without_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_reply_is_repeated_under_the_same_tag() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::patient().await;
     fixture.fault(1, Fault::LoseReply);
     fixture.fault(1, Fault::Refuse(StatusCode::ChannelBusy));
     fixture.write(5, b"once").await.unwrap();

@@ -20,7 +20,10 @@ use types::{
     chunk::{ChunkId, Update, UpdateTag},
     id::InodeId,
     layout::{ChunkRange, Layout},
-    rpc::storage::{Guard, UpdateDone},
+    rpc::{
+        Rpc,
+        storage::{Guard, UpdateChunks, UpdateDone},
+    },
     status::{Detail, Outcome, Status, StatusCode},
 };
 
@@ -531,7 +534,7 @@ impl Shared {
                 Ok(done) => return (Ok(done), true),
                 Err(not_done) => not_done,
             };
-            let retries = retries.get_or_insert_with(|| self.retries(super::UPDATE, deadline));
+            let retries = retries.get_or_insert_with(|| self.retries(UpdateChunks::NAME, deadline));
             let waited = match not_done {
                 NotDone::Refused(status) => return (Err(status), true),
                 // A repetition would not have the same bytes.

@@ -28,7 +28,7 @@ pub use crate::{
     mgmtd::{MgmtdClient, is_for_another_member},
     principals::follow_principals,
     prober::Prober,
-    retry::{LongWait, Retries, RetryState, is_for_another_replica, is_silence},
-    routing_cache::RoutingCache,
+    retry::{Retries, RetryState, is_for_another_replica, is_silence},
+    routing_cache::{LongWait, RoutingCache},
     session_clock::SessionClock,
 };

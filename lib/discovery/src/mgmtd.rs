@@ -182,7 +182,7 @@ impl MgmtdClient {
     }
 
     /// Whether the managers want another server to serve in place of this one.
-    pub fn is_set_aside(&self) -> watch::Receiver<bool> {
+    pub fn watch_set_aside(&self) -> watch::Receiver<bool> {
         self.0.is_set_aside.subscribe()
     }
 

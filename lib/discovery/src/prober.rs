@@ -64,7 +64,7 @@ fn is_alive(node: &&Node) -> bool {
     node.status == NodeStatus::Alive
 }
 
-/// Whom `own` probes in this second. If all clocks agree, each server is probed exactly once.
+/// The peers of `own` in this second. If all clocks agree, each server is probed exactly once.
 fn in_turn(map: &RoutingInfo, own: NodeId, second: usize) -> Vec<NodeId> {
     let probes = |node: &&Node| matches!(node.kind, NodeKind::Storage | NodeKind::Meta);
     let (ring, others): (Vec<&Node>, Vec<&Node>) =

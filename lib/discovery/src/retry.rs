@@ -20,7 +20,11 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::{metrics, mgmtd::LISTED_LIMIT, routing_cache::RoutingCache};
+use crate::{
+    metrics,
+    mgmtd::LISTED_LIMIT,
+    routing_cache::{LongWait, RoutingCache},
+};
 
 /// How long a failed attempt waits for a newer map before it is repeated with the old one.
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
@@ -151,17 +155,6 @@ pub struct RetryState {
     cause: Option<Status>,
     /// Set after `WARN_AFTER`.
     wait: Option<Arc<LongWait>>,
-}
-
-/// An operation that has been repeated for a while.
-#[derive(Debug)]
-pub struct LongWait {
-    /// Its name in logs.
-    pub operation: &'static str,
-    /// When its retries began.
-    pub since: Instant,
-    /// Its last failure.
-    pub status: Status,
 }
 
 impl<'a> Retries<'a> {

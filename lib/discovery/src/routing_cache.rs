@@ -30,7 +30,7 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::{mgmtd::MgmtdClient, retry::LongWait};
+use crate::mgmtd::MgmtdClient;
 
 /// How long a poll waits at the manager for a newer map.
 const POLL: Duration = Duration::from_secs(20);
@@ -64,6 +64,17 @@ struct MapWatch {
     refusal: Mutex<Option<String>>,
     /// For each kind of the operations that use this map.
     oldest_waits: Mutex<BTreeMap<&'static str, Weak<LongWait>>>,
+}
+
+/// An operation that has been repeated for a while.
+#[derive(Debug)]
+pub struct LongWait {
+    /// Its name in logs.
+    pub operation: &'static str,
+    /// When its retries began.
+    pub since: Instant,
+    /// Its last failure.
+    pub status: Status,
 }
 
 /// A storage node, and the map that it had stored when it started.
@@ -255,7 +266,11 @@ impl RoutingCache {
         let env = &self.0.env;
         if let Some(mgmtd) = &self.0.mgmtd {
             let started = env.now();
-            let mut asking = self.0.asking.lock().await;
+            // Its holder can be a write that is not polled until this client has a term again,
+            // for which the caller may be asking.
+            let Ok(mut asking) = env.timeout_at(deadline, self.0.asking.lock()).await else {
+                return;
+            };
             let asked_since = asking.is_some_and(|asked| asked + ASK_PAUSE >= started);
             if !asked_since && self.current().version <= newer_than {
                 let asked = env.now();
@@ -390,6 +405,16 @@ mod tests {
         }
         cache.learn(RoutingNews::Delta(delta(5, 8)));
         assert_eq!(cache.current().version, RoutingVersion(8));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refresh_that_is_not_polled_blocks_no_other_one() {
+        let env = Env::seeded(1);
+        let mgmtd = MgmtdClient::of_file(&env, crate::ClusterConfig::default()).unwrap();
+        let cache = RoutingCache::new(&env, mgmtd);
+        let _suspended = cache.0.asking.lock().await;
+        let refresh = cache.refresh(RoutingVersion(1), env.now() + SILENCE);
+        assert!(env.timeout(2 * SILENCE, refresh).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -59,9 +59,9 @@ pub(crate) trait WriteHalf: Send + Sync {
     /// Waits until something can be sent, or until the connection has ended.
     async fn writable(&self) -> io::Result<()>;
 
-    /// What the kernel still holds is dropped when the stream is closed. It would arrive after the
-    /// repair of the network, when its requests have long been repeated.
-    fn reset(&self) {}
+    /// What the kernel still holds is dropped when the stream is closed, also by the death of
+    /// this process. After the repair of a network, it could overwrite what others have written.
+    fn reset_on_close(&self) {}
 
     /// The stream of TCP below, for the runtime of the caller. The peer notices nothing. Both
     /// halves must not be used any more.

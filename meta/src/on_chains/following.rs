@@ -351,7 +351,7 @@ impl LogKeeper {
                 .position
                 .writer
                 .is_none_or(|writer| Some(writer) == applied.own);
-            let may_serve = if *self.files.mgmtd.is_set_aside().borrow() {
+            let may_serve = if *self.files.mgmtd.watch_set_aside().borrow() {
                 asked >= since + 2 * TAKEOVER_AFTER
             } else {
                 is_free || asked >= since + TAKEOVER_AFTER

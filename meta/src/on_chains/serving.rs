@@ -113,7 +113,7 @@ impl Appender<'_> {
         mut next_log: watch::Receiver<Option<NamespaceFile>>,
     ) -> Result<(), Failure> {
         let (env, mut leave) = (&self.keeper.env, self.keeper.leave.lock().await);
-        let mut is_set_aside = self.keeper.files.mgmtd.is_set_aside();
+        let mut is_set_aside = self.keeper.files.mgmtd.watch_set_aside();
         loop {
             let heartbeat = self
                 .appended

@@ -30,7 +30,7 @@ use types::{
 };
 
 use super::{
-    lease::{Heard, Verdicts},
+    lease::{Heard, Verdicts, usual_and_slow},
     reports::{AllDetails, Reports, ServerReports},
 };
 use crate::state::{cluster::Cluster, command::Location, lineage::Behind, placement::Space};
@@ -76,11 +76,7 @@ impl Default for JobSettings {
 pub(crate) const FULL_PERCENT: u64 = 95;
 /// A disk that stays above this percentage gives targets away (protocol OP7).
 pub(crate) const RELIEF_PERCENT: u64 = 90;
-/// A disk or link is slow if its operations take this many times as long as those of the others,
-const SLOW_FACTOR: u64 = 5;
-/// and longer than this,
-const SLOW_MICROS: u64 = 20_000;
-/// or if one of them takes longer than this.
+/// A disk is slow if one operation takes longer than this.
 const STUCK_MICROS: u64 = 2_000_000;
 /// The comparison must hold in this many of the last looks, which are a second apart.
 const SLOW_LOOKS: (usize, usize) = (3, 5);
@@ -138,18 +134,6 @@ pub(crate) struct Facts {
     pub(crate) behind: Option<Behind>,
     /// The mistake that the simulation has planted.
     pub(crate) mistake: Option<Mistake>,
-}
-
-/// The typical one of some times, and the time from which on one is slow in comparison, in
-/// microseconds.
-pub(crate) fn usual_and_slow(mut times: Vec<u64>) -> (u64, u64) {
-    times.sort_unstable();
-    // The lower median, so that the slow one of two is found.
-    let usual = times
-        .get(times.len().saturating_sub(1) / 2)
-        .copied()
-        .unwrap_or(0);
-    (usual, SLOW_MICROS.max(usual.saturating_mul(SLOW_FACTOR)))
 }
 
 /// The fill level of a disk.

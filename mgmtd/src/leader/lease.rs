@@ -61,9 +61,9 @@ use self::{
 use crate::state::{cluster::Cluster, command::Observation};
 
 pub(crate) use self::{
-    evidence::{Evidence, Part},
+    evidence::usual_and_slow,
     heard::{Heard, LeaseTimes},
-    verdicts::{Verdict, Verdicts},
+    verdicts::{Evidence, Part, Verdict, Verdicts},
 };
 
 mod chains;
@@ -404,7 +404,7 @@ impl LeaseTable {
         if self.patience.doubts(now) {
             self.observations.excuse(now);
         } else {
-            verdicts.set_aside(now, probation, &self.heard, routing);
+            verdicts.set_aside(now, probation, |id| self.heard.disks_of(id).len(), routing);
         }
         self.counts.news += u64::from(verdicts.summary().ne(self.heard.verdicts.summary()));
         self.heard.verdicts = Arc::new(verdicts);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use common::env::WallTime;
 
-use super::facts::{Facts, usual_and_slow};
+use super::{facts::Facts, lease::usual_and_slow};
 
 /// The time that a sample covers, in seconds.
 pub(crate) const SAMPLE_SECONDS: u64 = 10;

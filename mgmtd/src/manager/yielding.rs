@@ -1,7 +1,7 @@
 //! A leader that others cannot reach names a successor (protocol GR8).
 //!
 //! Raft needs only the connections that the leader makes, but the cluster needs those to it. A
-//! leader cannot tell whether it or the others are at fault, so it asks its followers whom they
+//! leader cannot tell whether it or the others are at fault, so it asks its followers what they
 //! reach. It yields only to one that does better.
 
 use std::{
@@ -70,17 +70,18 @@ impl Manager {
         })
     }
 
-    /// Yields if this leader does not hear most storage nodes, and a follower reaches most.
+    /// Yields if this leader hears at most half of the storage nodes, and a follower reaches most.
     pub(super) async fn yield_if_cut_off(&self) {
         let Some((mut sample, silent)) = self.mostly_silent() else {
             return;
         };
+        let count = silent.len();
         let is_due = self.lead(|memory, _, now| {
             let is_due = memory
                 .surveyed
-                .is_none_or(|(at, before)| silent > before || now >= at + NODES_PAUSE);
+                .is_none_or(|(at, before)| count > before || now >= at + NODES_PAUSE);
             if is_due {
-                memory.surveyed = Some((now, silent));
+                memory.surveyed = Some((now, count));
             }
             is_due
         });
@@ -93,6 +94,7 @@ impl Manager {
         let reached = self.survey(&sample, NODES_LIMIT).await;
         if let Some((best, theirs)) = reached.iter().max_by_key(|(_, theirs)| theirs.len())
             && 2 * theirs.len() > sample.len()
+            && theirs.len() > sample.iter().filter(|id| !silent.contains(id)).count()
             && self.mostly_silent().is_some()
         {
             self.yield_to(*best, "it does not hear most storage nodes")
@@ -100,9 +102,9 @@ impl Manager {
         }
     }
 
-    /// Returns all storage nodes and how many of them are silent, if most are. Shorter silences are
+    /// Returns all storage nodes and the silent ones, if at least half are. Shorter silences are
     /// usual after an election, and after longer ones the first nodes would be declared failed.
-    fn mostly_silent(&self) -> Option<(Vec<NodeId>, usize)> {
+    fn mostly_silent(&self) -> Option<(Vec<NodeId>, BTreeSet<NodeId>)> {
         let silence = self.times.leases.lease * 3 / 4;
         self.lead_if_current(|memory, cluster, now| {
             let storage = cluster
@@ -117,10 +119,11 @@ impl Manager {
             let silent = nodes
                 .iter()
                 .filter(|id| now > heard.last_heard(**id) + silence)
-                .count();
-            let are_most = 2 * silent > nodes.len();
-            memory.surveyed.take_if(|_| !are_most);
-            are_most.then_some((nodes, silent))
+                .copied()
+                .collect::<BTreeSet<_>>();
+            let are_many = 2 * silent.len() >= nodes.len().max(1);
+            memory.surveyed.take_if(|_| !are_many);
+            are_many.then_some((nodes, silent))
         })
         .ok()?
     }

@@ -6,8 +6,7 @@ use types::codec;
 
 use super::{
     TypeConfig, Vote,
-    guard::{Known, check_append_reply},
-    network::{Appended, Part},
+    guard::{Appended, Known, Part, check_append_reply},
     snapshot_store::Meta,
 };
 use crate::state::{cluster::Cluster, command::Command};

@@ -9,12 +9,10 @@ use openraft::{
     EntryPayload, Membership,
     raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse},
 };
+use serde::{Deserialize, Serialize};
 use types::status::{Status, StatusCode};
 
-use super::{
-    LogId, TypeConfig, Vote,
-    network::{Appended, Part},
-};
+use super::{LogId, TypeConfig, Vote, snapshot_store::Meta};
 
 /// The most terms that another member can be ahead. A term rises by one with each election, so this
 /// is more than a century with an election every second.
@@ -23,6 +21,26 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 const INDEX_MAX: u64 = 1 << 60;
 
 type Node = openraft::BasicNode;
+
+/// The reply to entries. That of openraft also has ids of entries, which would have to be checked.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Appended {
+    Success,
+    Conflict,
+    HigherVote(Vote),
+}
+
+/// A part of a snapshot. The reply is the vote of the receiver.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) vote: Vote,
+    pub(super) meta: Meta,
+    /// A random number that all parts of one attempt share.
+    pub(super) attempt: u64,
+    pub(super) offset: usize,
+    pub(super) data: Vec<u8>,
+    pub(super) done: bool,
+}
 
 /// What this member knows. Messages are checked against it.
 #[derive(Clone, Debug)]

@@ -26,7 +26,7 @@ use types::{
 };
 
 use super::{
-    network::{Appended, Part},
+    guard::{Appended, Part},
     *,
 };
 use crate::state::command::{Action, Asked, Location, Observation, Registration};

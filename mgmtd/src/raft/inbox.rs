@@ -14,9 +14,9 @@ use types::{
 
 use super::{
     LogId, Raft, Snapshot, TypeConfig, Vote,
-    guard::{self, Known},
+    guard::{self, Appended, Known, Part},
     log_store::LogStore,
-    network::{Appended, CONNECT_LIMIT, Network, Part, Peer, RaftMethod, decode, stopped},
+    network::{CONNECT_LIMIT, Network, Peer, RaftMethod, decode, stopped},
     state_machine,
 };
 

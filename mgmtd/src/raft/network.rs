@@ -22,7 +22,7 @@ use openraft::{
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 use types::{
     codec,
     id::NodeId,
@@ -30,7 +30,10 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Snapshot, TypeConfig, Vote, guard, snapshot_store::Meta};
+use super::{
+    Snapshot, TypeConfig, Vote,
+    guard::{self, Appended, Part},
+};
 
 /// The pause before a member that could not be reached is tried again. It is short, so that the
 /// member gets the log as soon as it is back.
@@ -48,26 +51,6 @@ pub(crate) enum RaftMethod {
     InstallSnapshot,
     PreVote,
     Transfer,
-}
-
-/// The reply to entries. That of openraft also has ids of entries, which would have to be checked.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Appended {
-    Success,
-    Conflict,
-    HigherVote(Vote),
-}
-
-/// A part of a snapshot. The reply is the vote of the receiver.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Part {
-    pub(super) vote: Vote,
-    pub(super) meta: Meta,
-    /// A random number that all parts of one attempt share.
-    pub(super) attempt: u64,
-    pub(super) offset: usize,
-    pub(super) data: Vec<u8>,
-    pub(super) done: bool,
 }
 
 /// Another member, with its address in the group's log.

@@ -132,7 +132,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let outcome = apply_entry(&mut applied, entry);
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
-        // Whoever gets an outcome must find its effect in the state.
+        // A caller that gets an outcome must find its effect in the state.
         self.publish(&applied.cluster);
         for (responder, outcome) in answers {
             responder.send(outcome);

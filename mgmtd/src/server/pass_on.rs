@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use common::env::Env;
 use net::{Endpoint, Handler as _, Incoming, Router};
-use serde::{Deserialize, Serialize};
 use types::{
-    access::PublicKey,
     rpc::{
         Rpc as _, Service, all_methods,
         mgmtd::{PASSED_ON, PassOn, PassOnRequest, WatchPrincipals, WatchRouting},
@@ -17,17 +15,8 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::service::Passed;
+use super::service::{Passed, PassedRequest};
 use crate::{manager::Manager, raft::RaftMember};
-
-/// A request, and what the follower knows about its sender.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct PassedRequest {
-    key: Option<PublicKey>,
-    peer: String,
-    method: u16,
-    body: Vec<u8>,
-}
 
 /// Both ends of the way from a follower to the leader.
 pub(super) struct Passing {

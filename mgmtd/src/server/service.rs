@@ -10,8 +10,9 @@ use bytes::Bytes;
 use common::env::Instant;
 use futures::future::join_all;
 use net::{Endpoint, Incoming, Router};
+use serde::{Deserialize, Serialize};
 use types::{
-    access::{Roles, at_with_key_of},
+    access::{PublicKey, Roles, at_with_key_of},
     envelope::RequestFields,
     id::{ClientId, NodeId, RequestId},
     node::NodeKind,
@@ -34,12 +35,21 @@ use types::{
     user::Identity,
 };
 
-use super::{audit, pass_on::PassedRequest};
+use super::audit;
 use crate::{
     manager::{Manager, Paced, SURVEYED_MAX, check_node, check_sender},
     raft::{Peer, Peers, RaftMember, RaftMethod, membership::Membership},
     state::command::Asked,
 };
+
+/// A request, and what the follower knows about its sender.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PassedRequest {
+    pub(super) key: Option<PublicKey>,
+    pub(super) peer: String,
+    pub(super) method: u16,
+    pub(super) body: Vec<u8>,
+}
 
 /// Declares a method that managers call on each other.
 macro_rules! between_managers {
@@ -112,7 +122,7 @@ pub(crate) fn routes(
         .merge(membership_routes(membership))
 }
 
-/// Routes the questions of the leader about whom this manager reaches.
+/// Routes the questions of the leader about the nodes that this manager reaches.
 pub(super) fn survey_routes(
     member: &Arc<RaftMember>,
     peers: &Arc<NetPeers>,

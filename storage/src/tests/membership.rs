@@ -160,7 +160,7 @@ async fn a_removed_target_answers_nobody_and_one_added_in_its_place_is_filled() 
 }
 
 #[tokio::test]
-async fn a_target_steps_down_only_at_the_version_it_was_asked_for_and_not_alone() {
+async fn a_target_steps_down_unless_the_request_is_old_or_it_is_alone() {
     let cluster = Cluster::start(2).await;
     let step = |version| StepDown {
         target: TargetId(1),
@@ -168,9 +168,10 @@ async fn a_target_steps_down_only_at_the_version_it_was_asked_for_and_not_alone(
     };
     let version = cluster.version().0;
     let node = cluster.node(1);
-    node.node.step_down(step(version + 1));
+    node.node.step_down(step(version - 1));
     assert_eq!(cluster.view(1).local, LocalState::UpToDate);
-    node.node.step_down(step(version));
+    // It may be unable to get the newest map.
+    node.node.step_down(step(version + 1));
     assert_eq!(cluster.view(1).local, LocalState::Offline);
     // No client reads from it any more when the others continue without it.
     let read = cluster.read(1, chunk(0), ReadMode::Linearizable).await;

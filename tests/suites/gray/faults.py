@@ -117,9 +117,16 @@ def cut_meta_log(world):
 
 
 @fault
+def cut_meta_head(world):
+    """The serving metadata server cannot reach one storage node"""
+    world.cut(meta := world.serving_meta(), head := world.chain()[0])
+    return Expected(f"link-cut: .*{meta.ip}:.*{head.ip}:")
+
+
+@fault
 def cut_leader_nodes(world):
-    """The leading manager cannot reach the storage nodes"""
-    world.cut(leader := world.leader(), *world.storage)
+    """The leading manager cannot reach half of the storage nodes"""
+    world.cut(leader := world.leader(), *world.storage[:2])
     return Expected(f"(link-cut|node-unreachable): .*{leader.ip}:")
 
 

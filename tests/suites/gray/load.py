@@ -55,6 +55,13 @@ def appends(own):
         yield os.pread(file, 16, 8 * number) == content(number, 8)
 
 
+def truncates(own):
+    for number in count():
+        put(own / "cut", b"x", CHAINS * CHUNK)
+        os.truncate(own / "cut", number)
+        yield (own / "cut").stat().st_size == number
+
+
 def coded(own):
     file, memory = os.open(own.parent / "coded/file", os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, PIECE)
     for number in count():
@@ -99,7 +106,7 @@ def main():
             finally:
                 pauses[name] = max(pauses.get(name, 0), round(time.monotonic() - began, 1))
 
-    loads = {load.__name__: load(own) for load in (direct, files, appends, coded, rings)}
+    loads = {load.__name__: load(own) for load in (direct, files, appends, truncates, coded, rings)}
     assert all(map(next, loads.values()))
     threads = [threading.Thread(target=repeat, args=it) for it in loads.items()]
     for thread in threads:

@@ -213,7 +213,7 @@ async fn a_range_that_fails_is_repeated_and_holds_up_nobody() {
 /// content.
 #[tokio::test(start_paused = true)]
 async fn a_lost_reply_of_a_batch_repeats_each_update_under_its_own_tag() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::patient().await;
     fixture.fault(1, Fault::LoseReply);
     let count = 10;
     assert!(fixture.write_ranges(count).await.iter().all(Result::is_ok));

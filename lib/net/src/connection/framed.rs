@@ -141,6 +141,7 @@ impl CloseReason {
             Self::PeerClosed => "peer_closed",
             Self::Cut => "cut",
             Self::Frame(_) => "malformed",
+            Self::Io(error) if error.kind() == io::ErrorKind::ConnectionReset => "peer_closed",
             Self::Io(_) => "io",
             Self::Handshake { .. } => "handshake_timeout",
             Self::ReadStalled { .. } => "read_stalled",

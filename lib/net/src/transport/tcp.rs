@@ -71,8 +71,8 @@ impl WriteHalf for OwnedWriteHalf {
         Self::writable(self).await
     }
 
-    fn reset(&self) {
-        reset(self.as_ref());
+    fn reset_on_close(&self) {
+        reset_on_close(self.as_ref());
     }
 
     fn move_here(self: Box<Self>) -> io::Result<TcpStream> {
@@ -83,8 +83,8 @@ impl WriteHalf for OwnedWriteHalf {
     }
 }
 
-/// See `WriteHalf::reset`, and `SO_LINGER` in socket(7).
-pub(super) fn reset(stream: &TcpStream) {
+/// See `WriteHalf::reset_on_close`, and `SO_LINGER` in socket(7).
+pub(super) fn reset_on_close(stream: &TcpStream) {
     if let Err(error) = rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO)) {
         tracing::debug!(%error, "cannot reset a connection");
     }

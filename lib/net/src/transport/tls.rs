@@ -376,8 +376,8 @@ impl WriteHalf for TlsWriting {
         self.0.stream.writable().await
     }
 
-    fn reset(&self) {
-        tcp::reset(&self.0.stream);
+    fn reset_on_close(&self) {
+        tcp::reset_on_close(&self.0.stream);
     }
 
     fn move_here(self: Box<Self>) -> io::Result<TcpStream> {

@@ -141,7 +141,7 @@ fn heartbeats() {
             digests: vec![(TargetId(11), ContentDigest([15; 16]))],
             extensions: Extensions::NONE,
         },
-        "010002030103683a310001000101e8070a000000010b01000a0e05010c01020304050607010809010d01ac0200000102010b0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f00",
+        "010002030103683a310001000101e8070a0000000000010b01000a0e05010c01020304050607010809010d01010201ac0200000102010b0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f00",
     );
 }
 
@@ -159,7 +159,7 @@ fn manager_messages_and_status() {
             grant: None,
             fields: RequestFields::default(),
         },
-        "010203040001050000000000",
+        "01020304000105000000000000",
     );
     on_the_wire(
         &Identity {
@@ -261,7 +261,7 @@ fn manager_group_and_heartbeat_replies() {
             secret: None,
             delete: vec![(TargetId(9), DiskIndex(2))],
         },
-        "d00f05010b0300010902",
+        "d00f05010b030001090200",
     );
     on_the_wire(
         &mgmtd::ManagersReply {

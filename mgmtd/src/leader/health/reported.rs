@@ -11,7 +11,7 @@ use types::{
 };
 
 use super::{Judge, Kind, micros, some_of};
-use crate::leader::facts::usual_and_slow;
+use crate::leader::lease::usual_and_slow;
 
 /// A server that has just started has not sent a report yet, so different releases count only after
 /// this time.

@@ -19,11 +19,18 @@ use types::{
     rpc::mgmtd::{Heartbeat, Probe},
 };
 
-use super::heard::Heard;
-use crate::{leader::facts::usual_and_slow, state::command::Location};
+use super::{
+    heard::Heard,
+    verdicts::{Evidence, Part},
+};
+use crate::state::command::Location;
 
 /// A disk is broken if it completes nothing for this long.
 const STALL: Duration = Duration::from_secs(5);
+/// Operators are warned of a part whose operations take this many times as long as is typical,
+const WARNING_FACTOR: u64 = 5;
+/// and longer than this.
+const SLOW_MICROS: u64 = 20_000;
 /// A part is slow if its operations take so many times as long as is typical,
 const SLOW_FACTOR: u64 = 10;
 /// while it completes less than this part of what a typical one could, one after the other,
@@ -40,39 +47,6 @@ const FLAP_PERIOD: Duration = Duration::from_secs(600);
 const SETTLING: Duration = Duration::from_secs(1);
 /// A process that has sent so many heartbeats has not just started.
 const HEARTBEATS_OF_START: u64 = 20;
-
-/// What can be set aside.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
-    Node(NodeId),
-    Disk(Location),
-    /// The connections that the first server makes to the second one.
-    Link(NodeId, NodeId),
-}
-
-/// What is wrong with a part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Evidence {
-    /// These witnesses cannot reach it.
-    Unreachable([NodeId; 2]),
-    /// It cannot reach these witnesses.
-    CannotReach([NodeId; 2]),
-    Cut,
-    Stalled,
-    /// Its operations take `own` microseconds, and those of a typical part `usual`.
-    Slow {
-        own: u64,
-        usual: u64,
-    },
-    Flapping,
-}
-
-impl Evidence {
-    /// Otherwise the part is only slow.
-    pub(crate) fn is_broken(self) -> bool {
-        !matches!(self, Self::Slow { .. } | Self::Flapping)
-    }
-}
 
 /// What the leader remembers of heartbeats to find evidence.
 #[derive(Debug, Default)]
@@ -101,6 +75,18 @@ struct Failure {
     ends: [NodeId; 2],
     began: Instant,
     count: u8,
+}
+
+/// The typical one of some times, and the time from which on one is slow in comparison, in
+/// microseconds.
+pub(crate) fn usual_and_slow(mut times: Vec<u64>) -> (u64, u64) {
+    times.sort_unstable();
+    // The lower median, so that the slow one of two is found.
+    let usual = times
+        .get(times.len().saturating_sub(1) / 2)
+        .copied()
+        .unwrap_or(0);
+    (usual, SLOW_MICROS.max(usual.saturating_mul(WARNING_FACTOR)))
 }
 
 /// Whether packets between them never leave their machine, while those to other machines could.

@@ -17,10 +17,6 @@ use types::{
     routing::RoutingInfo,
 };
 
-use super::{
-    evidence::{Evidence, Part},
-    heard::Heard,
-};
 use crate::state::command::Location;
 
 /// Evidence counts for this long, because it has gaps between two probes.
@@ -35,6 +31,39 @@ const REMEMBERED: Duration = Duration::from_secs(3600);
 const BROKEN_SHARE: usize = 3;
 /// and a twentieth as slow.
 const SLOW_SHARE: usize = 20;
+
+/// What can be set aside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Part {
+    Node(NodeId),
+    Disk(Location),
+    /// The connections that the first server makes to the second one.
+    Link(NodeId, NodeId),
+}
+
+/// What is wrong with a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// These witnesses cannot reach it.
+    Unreachable([NodeId; 2]),
+    /// It cannot reach these witnesses.
+    CannotReach([NodeId; 2]),
+    Cut,
+    Stalled,
+    /// Its operations take `own` microseconds, and those of a typical part `usual`.
+    Slow {
+        own: u64,
+        usual: u64,
+    },
+    Flapping,
+}
+
+impl Evidence {
+    /// Otherwise the part is only slow.
+    pub(crate) fn is_broken(self) -> bool {
+        !matches!(self, Self::Slow { .. } | Self::Flapping)
+    }
+}
 
 /// The judgement of one part.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +92,8 @@ impl Verdict {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Verdicts {
     pub(crate) parts: BTreeMap<Part, Verdict>,
+    /// Those that were alive when parts were last set aside.
+    metadata_servers: Vec<NodeId>,
     /// How often each part was set aside, and when last.
     earlier: BTreeMap<Part, (usize, Instant)>,
 }
@@ -137,7 +168,7 @@ impl Verdicts {
         &mut self,
         now: Instant,
         first: Duration,
-        heard: &Heard,
+        disks_of: impl Fn(NodeId) -> usize,
         routing: &RoutingInfo,
     ) {
         if first.is_zero() || self.parts.is_empty() {
@@ -149,12 +180,17 @@ impl Verdicts {
                 .get(id)
                 .is_some_and(|it| it.kind == NodeKind::Storage)
         };
+        self.metadata_servers = routing
+            .metadata_servers_for(0)
+            .iter()
+            .map(|it| it.id)
+            .collect();
         let all: usize = routing
             .nodes
             .keys()
             .copied()
             .filter(is_storage)
-            .map(|id| heard.disks_of(id).len())
+            .map(&disks_of)
             .sum();
         let mut budgets = [SLOW_SHARE, BROKEN_SHARE].map(|share| Budget {
             disks_left: all / share,
@@ -171,9 +207,7 @@ impl Verdicts {
             let is_broken = verdict.evidence.is_broken();
             let budget = &mut budgets[usize::from(is_broken)];
             let fits = match *part {
-                Part::Node(node) => {
-                    is_storage(&node) && budget.take(node, heard.disks_of(node).len())
-                }
+                Part::Node(node) => is_storage(&node) && budget.take(node, disks_of(node)),
                 Part::Disk(at) => budget.take(at.node, 1),
                 Part::Link(..) => true,
             };
@@ -186,14 +220,44 @@ impl Verdicts {
         }
     }
 
-    /// Whether a metadata server is broken, and another one could serve.
+    /// Whether a metadata server is broken or cut off from a storage node, and another one is not.
     pub(crate) fn has_to_stand_by(&self, routing: &RoutingInfo, node: NodeId) -> bool {
-        let is_broken = |id| self.parts.contains_key(&Part::Node(id));
+        let is_storage = |id| {
+            routing
+                .nodes
+                .get(id)
+                .is_some_and(|it| it.kind == NodeKind::Storage)
+        };
+        let is_broken = |id| {
+            let mut links = self
+                .parts
+                .range(Part::Link(id, NodeId(0))..=Part::Link(id, NodeId(u32::MAX)));
+            self.parts.contains_key(&Part::Node(id))
+                || links.any(|(part, it)| {
+                    it.is_current() && matches!(part, Part::Link(_, to) if is_storage(to))
+                })
+        };
         is_broken(node)
             && routing
                 .metadata_servers_for(0)
                 .iter()
                 .any(|it| !is_broken(it.id))
+    }
+
+    /// A metadata server, if none reaches the head of this chain, and it reaches another target.
+    fn cut_from_head(&self, routing: &RoutingInfo, chain: &Chain) -> Option<NodeId> {
+        let is_cut = |from, id| {
+            self.parts
+                .get(&Part::Link(from, routing.targets[&id].node))
+                .is_some_and(Verdict::is_current)
+        };
+        let head = chain.head()?;
+        let server = self
+            .metadata_servers
+            .iter()
+            .copied()
+            .find(|it| chain.serving().any(|id| !is_cut(*it, id)));
+        server.filter(|_| self.metadata_servers.iter().all(|it| is_cut(*it, head)))
     }
 
     /// The verdicts on the node and the disk of a target, and on the link to it `from` a server.
@@ -232,7 +296,7 @@ impl Verdicts {
 
     /// The serving targets of a chain, each with the worst verdict against it.
     fn serving(&self, routing: &RoutingInfo, chain: &Chain) -> Vec<(TargetId, Option<&Verdict>)> {
-        let mut from = only_writer(routing, chain);
+        let mut from = self.cut_from_head(routing, chain);
         let judged = chain.serving().map(|id| {
             let from = std::mem::replace(&mut from, routing.targets.get(&id).map(|it| it.node));
             let current = self.against(routing, id, from).filter(|it| it.is_current());
@@ -308,18 +372,4 @@ impl Verdicts {
             Some((*id, from))
         })
     }
-}
-
-/// The metadata server, if it has no standby and this chain has its log (protocol GR12).
-fn only_writer(routing: &RoutingInfo, chain: &Chain) -> Option<NodeId> {
-    let mut logs = routing.stored.as_ref()?.files().skip(1);
-    logs.find(|log| {
-        log.layout
-            .chain_of(routing, 0)
-            .is_some_and(|it| it.id == chain.id)
-    })?;
-    let [only] = routing.metadata_servers_for(0)[..] else {
-        return None;
-    };
-    Some(only.id)
 }

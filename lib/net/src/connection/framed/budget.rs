@@ -54,8 +54,6 @@ pub(super) struct Progress {
     bytes: AtomicU64,
     /// How many transfers have ended.
     ended: AtomicU64,
-    /// Whether the connection was given up for a lack of progress.
-    pub(super) is_dead: AtomicBool,
 }
 
 impl Progress {

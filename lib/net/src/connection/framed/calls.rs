@@ -13,7 +13,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -35,7 +38,7 @@ use types::{
 use super::{
     CloseReason,
     link::{self, Link},
-    liveness::Liveness,
+    liveness::{Liveness, until_dead},
 };
 use crate::{
     connection::{RawReply, RawResults, unreachable},
@@ -232,6 +235,18 @@ impl CallTable {
         };
         self.close_if(is_useless);
         Some(Vec::new())
+    }
+
+    /// Resets the connection when it is dead.
+    pub(super) async fn watch(self: Arc<Self>) {
+        let is_idle = |has_moved| {
+            self.table.lock().as_mut().is_none_or(|table| {
+                table.unanswered_since.take_if(|_| has_moved);
+                table.calls.is_empty()
+            })
+        };
+        until_dead(&self.liveness, &self.link, is_idle).await;
+        self.close(&CloseReason::Dead);
     }
 
     fn close_if(&self, is_useless: bool) {

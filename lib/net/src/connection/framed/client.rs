@@ -30,7 +30,6 @@ use super::{
     calls::{Call, CallTable},
     greeting::{self, Greeted},
     link::{FEW_REQUESTS, Link},
-    liveness,
     offer::Offer,
     reader::FrameReader,
     writer::OutFrame,
@@ -157,13 +156,14 @@ fn start(
         memory,
         ..
     } = greeted;
+    socket.reset_on_close();
     let link = Link::new(&context, host.into(), socket, Arc::default());
     let (shared, can_land) = (Arc::new(CallTable::new(link, memory)), reader.can_land());
     reader.progress = shared.liveness.received.clone();
     shared.link.adopt(
         context
             .env
-            .spawn_here("client-liveness", liveness::watch(shared.clone())),
+            .spawn_here("client-liveness", shared.clone().watch()),
     );
     let (reading, writing) = (shared.clone(), shared.clone());
     let stall = context.config.stall();

@@ -12,7 +12,7 @@ use std::sync::{
 use tokio::sync::Notify;
 use types::timeouts::{DEAD_INTERVALS, PROGRESS_INTERVAL};
 
-use super::{CloseReason, budget::Progress, calls::CallTable, connections::Peer, writer::OutFrame};
+use super::{budget::Progress, connections::Peer, link::Link, writer::OutFrame};
 use crate::frame::{FLAG_PAUSED, HEADER_LENGTH, Header, Kind};
 
 /// What a client knows about the progress of a connection.
@@ -46,9 +46,9 @@ impl Liveness {
     }
 }
 
-/// At a client: resets the connection when it is dead.
-pub(super) async fn watch(calls: Arc<CallTable>) {
-    let (liveness, link) = (&calls.liveness, &calls.link);
+/// At a client: returns when the connection is dead. After each interval, `is_idle` is told whether
+/// there was progress.
+pub(super) async fn until_dead(liveness: &Liveness, link: &Link, is_idle: impl Fn(bool) -> bool) {
     let mut silent = 0;
     liveness.called.notified().await;
     while silent < DEAD_INTERVALS {
@@ -56,17 +56,11 @@ pub(super) async fn watch(calls: Arc<CallTable>) {
         link.env.sleep(PROGRESS_INTERVAL).await;
         let has_moved = liveness.signs() != before;
         silent = if has_moved { 0 } else { silent + 1 };
-        let is_idle = calls.table.lock().as_mut().is_none_or(|table| {
-            table.unanswered_since.take_if(|_| has_moved);
-            table.calls.is_empty()
-        });
-        if is_idle {
+        if is_idle(has_moved) {
             liveness.called.notified().await;
             silent = 0;
         }
     }
-    link.progress.is_dead.store(true, Relaxed);
-    calls.close(&CloseReason::Dead);
 }
 
 /// At a server: sends Progress frames while there are requests.

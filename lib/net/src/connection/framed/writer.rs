@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     io::{self, IoSlice},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -120,14 +120,6 @@ pub(super) struct Writer {
     last: usize,
     /// Why the last write failed.
     failure: Option<io::Error>,
-}
-
-impl Drop for Writer {
-    fn drop(&mut self) {
-        if self.progress.is_dead.load(Ordering::Relaxed) {
-            self.socket.reset();
-        }
-    }
 }
 
 impl Writer {

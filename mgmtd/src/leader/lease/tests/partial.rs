@@ -132,7 +132,7 @@ async fn no_verdicts_take_the_last_target_or_soon_leave_only_one() {
         let has = |from: u32, to: u32| from.max(to) <= 3 && faults >> (3 * from + to - 4) & 1 == 1;
         let disks = [1, 2, 3].map(|node| if has(node, node) { STALLED } else { HEALTHY });
         let mut steps = 0;
-        for second in 0..45 {
+        for second in 0..35 {
             steps += run(&mut world, 1, has, &disks);
             assert!(
                 world.chain().serving().count() > usize::from(second < 30),

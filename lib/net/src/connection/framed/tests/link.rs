@@ -106,9 +106,9 @@ async fn what_the_kernel_does_not_take_at_once_is_left_to_the_writer_task() {
 
 #[tokio::test]
 async fn queued_frames_share_a_write() {
-    const LENGTH: usize = 500_000;
     // One batch, and more than both socket buffers hold.
-    const FRAMES: u8 = 32;
+    const LENGTH: usize = 16 << 20;
+    const FRAMES: u8 = 2;
     let (link, mut other) = link().await;
     let (written, mut first) = oneshot::channel();
     link.send(frame(0, 0).on_written(written)).await.unwrap();
