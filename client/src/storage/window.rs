@@ -151,9 +151,9 @@ impl Admitted<'_> {
     /// Returns when the request has taken `limit` more than several times as long as others do.
     pub(super) async fn overdue(&self, limit: Duration) {
         let Windows { env, usual, .. } = self.windows;
-        while let Some((_, sent)) = self.ticket
-            && env.now() < sent + limit + 5 * *usual.lock()
-        {
+        let Some((_, sent)) = self.ticket else { return };
+        env.sleep_until(sent + limit).await;
+        while env.now() < sent + limit + 5 * *usual.lock() {
             env.sleep(limit / 8).await;
         }
     }
@@ -161,19 +161,21 @@ impl Admitted<'_> {
     /// Only a request that `is_done` lets the window grow.
     pub(super) fn end(mut self, is_done: bool) {
         self.is_done = is_done;
-        if let Some((_, sent)) = self.ticket {
-            let mut usual = self.windows.usual.lock();
-            *usual = (3 * *usual + (self.windows.env.now() - sent)) / 4;
-        }
     }
 }
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        if let Some((ticket, _)) = self.ticket {
-            self.windows.with(self.node, |window, now| {
-                window.end(now, ticket, self.is_done)
-            });
+        let Some((ticket, sent)) = self.ticket else {
+            return;
+        };
+        let took = self.windows.with(self.node, |window, now| {
+            window.end(now, ticket, self.is_done);
+            now - sent
+        });
+        if self.is_done {
+            let mut usual = self.windows.usual.lock();
+            *usual = (3 * *usual + took) / 4;
         }
     }
 }

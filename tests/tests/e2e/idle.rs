@@ -7,8 +7,8 @@ use tests::{cluster::Cluster, process, run, wait};
 const SHAPE: [&str; 4] = ["--storage", "3", "--replicas", "3"];
 const MEMORY_LIMIT: u64 = 400 << 20;
 /// Of all threads together, in a second. There are 175 for heartbeats and timers, and about 205 so
-/// soon after the start.
-const WAKE_UPS_LIMIT: f64 = 250.0;
+/// soon after the start. The probes (protocol GR2) add about 100.
+const WAKE_UPS_LIMIT: f64 = 350.0;
 /// The metadata server appends to its log twice a second (protocol NL3), which adds about 100.
 const LOG_WAKE_UPS: f64 = 150.0;
 /// A thread that spins is never woken. It would use several times as much as this.
