@@ -53,11 +53,10 @@ pub const MISTAKES: [Mistake; 12] = [
 ];
 
 /// The mistakes that runs with files must find.
-pub const FILE_MISTAKES: [Mistake; 8] = [
+pub const FILE_MISTAKES: [Mistake; 7] = [
     Mistake::KeepName,
     Mistake::SkipRecall,
     Mistake::ReturnEarly,
-    Mistake::ForgetTerms,
     Mistake::UnlockEarly,
     Mistake::SyncLater,
     Mistake::SkipCapability,
@@ -128,11 +127,12 @@ pub const CODE_MISTAKES: [Mistake; 3] = [
 
 /// Mistakes that thousands of seeds can miss. A test of the managers' plans finds the first,
 /// `directed::moves` the second, and `directed::partial` the others.
-pub const RARE_MISTAKES: [Mistake; 4] = [
+pub const RARE_MISTAKES: [Mistake; 5] = [
     Mistake::ResyncOldTarget,
     Mistake::ReportDeletionEarly,
     Mistake::SkipStepDown,
     Mistake::ReopenEarly,
+    Mistake::ForgetTerms,
 ];
 
 /// The result of a run.

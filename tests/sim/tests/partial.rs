@@ -53,3 +53,11 @@ fn a_target_returns_only_after_its_earlier_writes() {
 fn a_mount_that_cannot_write_takes_no_new_write_lease() {
     assert_eq!(partial::wait_for_a_stuck_writer().unwrap().as_secs(), 0);
 }
+
+#[test]
+fn a_new_metadata_server_waits_for_a_mount_that_cannot_reach_it() {
+    assert_eq!(
+        [None, Some(Mistake::ForgetTerms)].map(partial::finds_a_removed_file),
+        [Ok(false), Ok(true)]
+    );
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use common::env::{Env, Mistake};
-use net::{LinkFaults, LinkLimits};
+use net::{Gone, LinkFaults, LinkLimits};
 use types::{status::Status, user::Identity};
 
 use crate::{
@@ -36,7 +36,7 @@ fn on_one_chain<T>(
     seed: u64,
     mistake: Option<Mistake>,
     load: Load,
-    test: impl AsyncFnOnce(&World, Vec<usize>) -> Result<T, Status>,
+    test: impl AsyncFnOnce(&mut World, Vec<usize>) -> Result<T, Status>,
 ) -> Result<T, String> {
     runtime(seed).block_on(async {
         let env = Env::seeded_with(seed, mistake);
@@ -49,13 +49,13 @@ fn on_one_chain<T>(
             links: LinkFaults::default(),
             ..Scenario::calm(&env, load)
         };
-        let world = World::start(&env, scenario).await?;
+        let mut world = World::start(&env, scenario).await?;
         env.sleep(3 * SECOND + Duration::from_millis(env.random_below(3000)))
             .await;
         let map = world.routing.current();
         let targets = map.chains.values().flat_map(|chain| chain.serving());
         let result = test(
-            &world,
+            &mut world,
             targets
                 .map(|id| map.targets[&id].node.0 as usize - 1)
                 .collect(),
@@ -230,5 +230,38 @@ pub fn wait_for_a_stuck_writer() -> Result<Duration, String> {
             .lookup(&Identity::root(), reader.top(), b"new")
             .await?;
         Ok(env.now() - began)
+    })
+}
+
+/// A mount cannot reach the metadata server after a restart, and another one removes a file at once
+/// (protocol LE7). Returns whether the first mount still finds the file.
+///
+/// # Errors
+/// What else has failed.
+pub fn finds_a_removed_file(mistake: Option<Mistake>) -> Result<bool, String> {
+    on_one_chain(1, mistake, Load::Files, async |world, _| {
+        let [reader, writer] = [0, 1].map(|index| world.clients[index].mount().clone());
+        let (context, root, top) = (world.context.clone(), Identity::root(), reader.files.top());
+        writer.write(b"file", 0, b"data").await?;
+        for _ in 0..3 {
+            reader.files.lookup(&root, top, b"file").await?;
+        }
+        let cut = |world: &World| {
+            let server = world.metadata[0].name().expect("it runs");
+            context.network.cut(&load::name(1), server);
+            context.network.cut(server, &load::name(1));
+        };
+        cut(world);
+        world.metadata[0].end(Gone::Reset);
+        world.metadata[0]
+            .start()
+            .await
+            .expect("its store is intact");
+        cut(world);
+        writer.files.unlink(&root, top, b"file").await?;
+        let found = context
+            .env
+            .timeout(SECOND, reader.files.lookup(&root, top, b"file"));
+        Ok(matches!(found.await, Ok(Ok(_))))
     })
 }
