@@ -9,10 +9,11 @@ use common::env::Env;
 use net::Transports;
 use serde::{Deserialize, Serialize};
 
+use crate::{cluster::ClusterArgs, error::Usage, invitation::Invitation};
+
 pub(crate) use self::bench::{
     AccessBenchArgs, BenchArgs, BenchCommand, CompareArgs, Load, MetaArgs, MountBenchArgs, RingArgs,
 };
-use crate::{cluster::ClusterArgs, invitation::Invitation};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Shell {
@@ -49,14 +50,16 @@ pub(crate) struct ServeArgs {
         hide_env_values = true
     )]
     pub(crate) join: Option<Invitation>,
-    /// The address for requests [default: the address of this machine towards the managers, with
-    /// the port 7400 for a manager, 7401 for a metadata server, 7402 for a storage node and 7403
-    /// for a mover, or a free one if that is taken].
+    /// The address for requests [default: all interfaces, with the port 7400 for a manager, 7401
+    /// for a metadata server, 7402 for a storage node and 7403 for a mover, or a free one if that
+    /// is taken].
     #[arg(long, value_name = "HOST:PORT", requires = "data")]
     pub(crate) listen: Option<String>,
-    /// The address that other machines use, if it differs from --listen.
-    #[arg(long, value_name = "HOST:PORT", requires = "data", value_parser = parse_advertised)]
-    pub(crate) advertise: Option<String>,
+    /// An address that other machines use, or a network like 10.1.0.0/16 in which to find it. Repeat
+    /// it for each network card, up to 8 times: data is spread over all of them, and any may fail
+    /// [default: --listen, or the address of this machine towards the managers].
+    #[arg(long, value_name = "HOST:PORT|NETWORK", requires = "data")]
+    pub(crate) advertise: Vec<String>,
     /// The address of the page, /metrics, /healthz and /readyz. They need no key [default:
     /// 127.0.0.1, with the usual port of the role plus 10].
     #[arg(long, value_name = "IP:PORT", requires = "data")]
@@ -363,20 +366,13 @@ pub(crate) enum BenchStore {
     Fdb,
 }
 
-/// The name is not resolved, because only other machines may know it.
-fn parse_advertised(text: &str) -> Result<String, String> {
-    let is_name = |host: &str| {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        host.bytes().all(is_plain) && host.bytes().any(|byte| byte.is_ascii_alphabetic())
-    };
-    let port = match (text.parse::<std::net::SocketAddr>(), text.rsplit_once(':')) {
-        (Ok(address), _) => (!address.ip().is_unspecified()).then_some(address.port()),
-        (_, Some((host, port))) if is_name(host) => port.parse().ok(),
-        _ => None,
-    };
-    match port {
-        Some(1..) => Ok(text.to_owned()),
-        _ => Err("other machines cannot connect to this; give a name or IP address and a fixed port, like node7:7402".to_owned()),
+impl ServeArgs {
+    /// The address for other machines of a server that listens at `listen`.
+    pub(crate) fn advertised(&self, listen: &str) -> Result<String, Usage> {
+        match &self.advertise[..] {
+            [] => Ok(listen.to_owned()),
+            entries => role::advertised_address(entries, listen).map_err(Usage),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ pub(crate) mod options;
 use std::{
     fs,
     io::Write as _,
-    net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -23,7 +23,7 @@ use net::protection::SecretKey;
 use role::KeyStore;
 use toml::{Table, Value};
 use types::{
-    access::{Principal, PublicKey, Role, without_key},
+    access::{Principal, PublicKey, Role},
     id::NodeId,
     rpc::{
         access::WatchPrincipalsRequest,
@@ -104,20 +104,17 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
         out::say(&format!("`{}` has a new key", entry.name));
         return Ok(());
     }
-    let listen = match &args.listen {
-        Some(listen) => listen.clone(),
+    let [listen, own] = match &args.listen {
+        Some(listen) => [listen.clone(), listen.clone()],
         None => free_address(role, &invitation.managers)?,
     };
+    let address = args.advertised(&own)?;
     let node = entry.node.context("the manager has assigned no node id")?;
     let mut table = base_config(dir, role, node, &listen)?;
     table.insert("key".to_owned(), path_value(&file));
     match role {
         Role::Mgmtd => {
-            let own = format!(
-                "{}#{}",
-                args.advertise.as_ref().unwrap_or(&listen),
-                key.public()?
-            );
+            let own = format!("{address}#{}", key.public()?);
             let managers = managers(env, &key, invitation)?;
             let members = manager::begin_joining(env, dir, &managers, node, own).await?;
             table.insert("members".to_owned(), members.into())
@@ -126,7 +123,7 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     };
     write_config(dir, role, &table)?;
     out::say(&format!(
-        "joined as `{}`, node {node}, at {listen}",
+        "joined as `{}`, node {node}, at {address}",
         entry.name
     ));
     Ok(())
@@ -161,7 +158,12 @@ pub(crate) fn configure_restored(
     key: Option<&Path>,
     managers: Vec<String>,
 ) -> anyhow::Result<()> {
-    let mut table = base_config(dir, Role::Meta, node, &free_address(Role::Meta, &managers)?)?;
+    let mut table = base_config(
+        dir,
+        Role::Meta,
+        node,
+        &free_address(Role::Meta, &managers)?[0],
+    )?;
     table.extend(key.map(|key| ("key".to_owned(), path_value(key))));
     table.insert("mgmtd".to_owned(), managers.into());
     write_config(dir, Role::Meta, &table)
@@ -338,31 +340,23 @@ fn managers(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Resu
     Ok(MgmtdClient::of_file(env, config)?)
 }
 
-/// The address of this machine that the managers can probably reach, with the usual port if that is
-/// free now.
-fn free_address(role: Role, managers: &[String]) -> anyhow::Result<String> {
+/// Where a new server listens, with the usual port if that is free now, and its address towards the
+/// managers.
+fn free_address(role: Role, managers: &[String]) -> anyhow::Result<[String; 2]> {
     let manager = managers
         .first()
         .context("the invitation names no manager")?;
-    let ip = own_ip(without_key(manager)).with_context(|| {
+    let ip = role::ip_towards(manager).with_context(|| {
         format!("cannot find out how {manager} reaches this machine; give --listen HOST:PORT")
     })?;
-    // A cluster on one machine has several servers of a role, which may start at the same time.
-    let port = if ip.is_loopback() {
-        0
-    } else {
-        usual_port(role)
+    let (bound, port) = match ip {
+        // A cluster on one machine has several servers of a role, which may start at the same time.
+        _ if ip.is_loopback() => (ip, 0),
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), usual_port(role)),
+        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), usual_port(role)),
     };
-    let listener = TcpListener::bind((ip, port)).or_else(|_| TcpListener::bind((ip, 0)))?;
-    Ok(listener.local_addr()?.to_string())
-}
-
-/// The address from which packets to `peer` are sent. Nothing is sent.
-fn own_ip(peer: &str) -> std::io::Result<IpAddr> {
-    let any = |ip: IpAddr| if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let peer = std::net::ToSocketAddrs::to_socket_addrs(peer)?.next();
-    let peer = peer.ok_or(std::io::ErrorKind::NotFound)?;
-    let socket = UdpSocket::bind(any(peer.ip()))?;
-    socket.connect(peer)?;
-    Ok(socket.local_addr()?.ip())
+    let listen = TcpListener::bind((bound, port))
+        .or_else(|_| TcpListener::bind((bound, 0)))?
+        .local_addr()?;
+    Ok([listen, SocketAddr::new(ip, listen.port())].map(|it| it.to_string()))
 }

@@ -67,6 +67,7 @@ impl Worker for WaitReports {
             .oldest_wait()
             .filter(|it| now >= it.since + STUCK_AFTER);
         let waits = Waits {
+            failed_paths: self.prober.failed_paths(),
             unreachable: failing.map(|probe| probe.peer).collect(),
             stuck: stuck.map(|it| {
                 format!(

@@ -251,6 +251,14 @@ groups:
         annotations:
           summary: A storage node or a client cannot reach a server.
           remedy: Run `penstock status`.
+      - alert: PenstockPathFailed
+        expr: max without (instance) (penstock_cluster_check{check="path-failed"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A server cannot be reached at one of its addresses.
+          remedy: Run `penstock status`.
       - alert: PenstockJobWaits
         expr: max without (instance) (penstock_cluster_check{check="job-waits"}) > 0
         for: 30m

@@ -420,6 +420,7 @@ async fn start(
     let addresses = Addresses {
         listen: &config.listen,
         advertise: &config.advertise,
+        managers: &config.mgmtd,
         admin: &config.admin_listen,
         name: &config.name,
         pages: &[],
@@ -539,7 +540,7 @@ fn start_lease_workers(
         kv,
     }));
     if let Some(peers) = leases.peers() {
-        let (address, namespace) = (starting.advertised().to_owned(), namespace.clone());
+        let (address, namespace) = (starting.advertised(), namespace.clone());
         starting.start(settled.as_member(Roster {
             leases: leases.clone(),
             peers: peers.clone(),

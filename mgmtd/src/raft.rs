@@ -64,7 +64,7 @@ mod suite;
 mod tests;
 
 pub(crate) use members::Members;
-pub(crate) use network::{CONNECT_LIMIT, Peer, Peers, RaftMethod};
+pub(crate) use network::{CONNECT_LIMIT, Peer, Peers, RaftMethod, merge_addresses};
 pub use runtime::fix_randomness;
 
 openraft::declare_raft_types!(

@@ -251,6 +251,7 @@ impl Parts {
         state.not_ready("raft", "starting");
         let own = self.member.id();
         let addresses = Addresses {
+            managers: &[],
             listen: &config.listen,
             // `listen` can be an address that others cannot use, such as 0.0.0.0.
             advertise: members.get(&own).map_or(&[], std::slice::from_ref),
@@ -362,6 +363,8 @@ impl Parts {
             terms: self.leadership.subscribe(),
             disk: disk.clone(),
             current_from: self.current_from,
+            failures: 0,
+            guess: None,
         };
         starting.start(disk.watch(&self.env, self.membership.path().to_owned()));
         let (manager, member) = (self.manager, self.member);

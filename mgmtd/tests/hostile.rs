@@ -141,6 +141,7 @@ fn cases() -> Vec<Case> {
         Case::of::<ReportWaits>((
             ClientId(77),
             Waits {
+                failed_paths: vec![(NodeId(1), 200)],
                 unreachable: vec![NodeId(11)],
                 stuck: Some("a read".to_owned()),
             },

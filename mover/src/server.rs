@@ -1,10 +1,8 @@
 //! A running mover. What all roles have in common is in the crate `role`.
 
-use client::StorageClient;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
-use types::rpc::mover::Encode;
 
-use client::{Client, ClientOptions};
+use client::{Client, ClientOptions, StorageClient};
 use common::{
     data_dir::DataDir, env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown,
 };
@@ -18,7 +16,7 @@ use role::{
 use types::{
     id::NodeId,
     node::NodeKind,
-    rpc::mover::{Fetch, RunTask},
+    rpc::mover::{Encode, Fetch, RunTask},
     status::Status,
 };
 
@@ -191,6 +189,7 @@ async fn start(
     let addresses = Addresses {
         listen: &config.listen,
         advertise: &config.advertise,
+        managers: &config.mgmtd,
         admin: &config.admin_listen,
         name: &config.name,
         pages: &[],

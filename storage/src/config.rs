@@ -18,8 +18,8 @@ pub struct StorageConfig {
     pub node_id: u32,
     /// Address for requests; port 0 takes a free one.
     pub listen: String,
-    /// Addresses that other processes are told, best first; empty: the one that this node listens
-    /// on.
+    /// Up to 8 addresses that other processes use, or networks in which to find them; empty: the
+    /// one that it listens on, or else the one from which it reaches the managers.
     pub advertise: Vec<String>,
     /// Address of the admin port: /metrics, /healthz, /readyz and /workers.
     pub admin_listen: String,

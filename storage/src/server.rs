@@ -223,6 +223,7 @@ impl Diskless {
         let addresses = Addresses {
             listen: &config.listen,
             advertise: &config.advertise,
+            managers: &config.mgmtd,
             admin: &config.admin_listen,
             name: &config.name,
             pages: &[Page::new("/readyz", move || {

@@ -7,7 +7,11 @@ use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, logging::LogFormat};
 use net::{Endpoint, NetConfig, Transports, probe};
 use serde::Serialize;
-use types::{access::without_key, node::NodeKind, routing::RoutingInfo};
+use types::{
+    access::{at_with_key_of, host_of, paths, without_key},
+    node::NodeKind,
+    routing::RoutingInfo,
+};
 
 use crate::{
     cluster::{self, Cluster, ClusterArgs},
@@ -21,7 +25,7 @@ const BUFFER_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetVerb {
-    /// Connect to a server, say which transport is used and why, and measure the speed.
+    /// Connect to each address of a server, say which transport is used and why, and measure it.
     Check(NetCheckArgs),
 }
 
@@ -75,8 +79,29 @@ async fn check(
     json: bool,
 ) -> anyhow::Result<()> {
     // The reasons why a connection does not use RDMA are log lines.
-    serve::start_logging("warn,common::trace=off", LogFormat::Text)?;
+    serve::start_logging(
+        "warn,common::trace=off,net::transport::rdma=info",
+        LogFormat::Text,
+    )?;
     let server = address(env, cluster, &args.host).await?;
+    let mut failures = Vec::new();
+    for host in paths(&server) {
+        let checked = check_path(env, cluster, at_with_key_of(host, &server), json).await;
+        failures.extend(checked.err());
+    }
+    let last = failures.pop();
+    for error in failures {
+        out::warn(&format!("{error:#}"));
+    }
+    last.map_or(Ok(()), Err)
+}
+
+async fn check_path(
+    env: &Env,
+    cluster: &ClusterArgs,
+    server: String,
+    json: bool,
+) -> anyhow::Result<()> {
     let protection = match cluster::file(cluster) {
         Ok(file) => cluster::load(&file)?.protection()?,
         Err(_) => None,
@@ -152,10 +177,7 @@ async fn address(env: &Env, cluster: &ClusterArgs, host: &str) -> anyhow::Result
         .filter(|node| node.kind == NodeKind::Storage)
         .flat_map(|node| node.addresses);
     let is_there = |address: &String| {
-        let address = address.strip_prefix("tcp://").unwrap_or(address);
-        address
-            .rsplit_once(':')
-            .is_some_and(|(found, _)| found == host)
+        paths(address).any(|it| host_of(it.trim_start_matches("tcp://")) == host)
     };
     addresses.find(is_there).with_context(|| {
         format!("no storage node has the address {host}; give HOST:PORT, or see `penstock admin node list`")
@@ -171,6 +193,7 @@ async fn with_key(env: &Env, cluster: &ClusterArgs, host: &str) -> String {
         None => RoutingInfo::default(),
     };
     let mut addresses = map.nodes.into_values().flat_map(|node| node.addresses);
-    let found = addresses.find(|address| without_key(address) == host);
+    let found = addresses
+        .find(|address| without_key(address) == host || paths(address).any(|it| it == host));
     found.unwrap_or_else(|| host.to_owned())
 }

@@ -4,11 +4,10 @@
 use anyhow::bail;
 use clap::Subcommand;
 use serde::Serialize;
-use types::id::TargetId;
 use types::{
-    access::without_key,
+    access::paths,
     chain::Chain,
-    id::{DiskIndex, NodeId},
+    id::{DiskIndex, NodeId, TargetId},
     job::{Goal, JobChange, Scope},
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
@@ -361,7 +360,7 @@ async fn list(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
             addresses: node
                 .addresses
                 .iter()
-                .map(|address| without_key(address).to_owned())
+                .flat_map(|address| paths(address).map(str::to_owned))
                 .collect(),
             tags: node.tags,
             name: details.get(&node.id).map(|it| it.name.clone()),

@@ -10,7 +10,7 @@ use clap::Subcommand;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use types::{
-    access::without_key,
+    access::host_of,
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
     release::RELEASE,
@@ -66,11 +66,10 @@ struct ServerLine<'a> {
 
 impl<'a> ServerLine<'a> {
     fn new(node: &'a Node, releases: &'a Releases) -> Self {
-        let address = node
+        let host = node
             .addresses
             .first()
-            .map_or("", |address| without_key(address));
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+            .map_or("", |address| host_of(address));
         Self {
             id: node.id,
             kind: node.kind,

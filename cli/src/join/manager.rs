@@ -70,7 +70,7 @@ pub(crate) fn found(args: &MgmtdArgs) -> anyhow::Result<()> {
     let file = std::path::absolute(dir.join("key"))?;
     let address = format!(
         "{}#{}",
-        serve.advertise.as_ref().unwrap_or(listen),
+        serve.advertised(listen)?,
         role::read_or_make_key(&file)?.public()?
     );
     let operator = dir.join(OPERATOR_FILE);
@@ -215,7 +215,7 @@ pub(crate) async fn recover(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
     let request = Recovery {
         from: &args.from,
         data: &dir.join("data"),
-        address: args.serve.advertise.as_ref().unwrap_or(listen),
+        address: &args.serve.advertised(listen)?,
         keys: [role::read_or_make_key(&file)?.public()?, operator.public()?],
         accepts_loss: args.accept_loss,
     };

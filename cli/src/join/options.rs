@@ -6,7 +6,7 @@ use std::{fs, io::ErrorKind, net::TcpListener, path::Path};
 use anyhow::{Context as _, bail};
 use common::config;
 use toml_edit::{Array, DocumentMut, Value};
-use types::access::{Role, at_with_key_of};
+use types::access::{PATH_SEPARATOR, Role, at_with_key_of};
 
 use super::CONFIG;
 use crate::{
@@ -28,6 +28,18 @@ pub(crate) fn store(
     let Some(file) = file.filter(|file| !args.print_config && is_valid(file)) else {
         return Ok(());
     };
+    let stored = config::read(&file)?.parse()?;
+    let listen = args
+        .listen
+        .as_deref()
+        .or(text_of(&stored, "listen"))
+        .unwrap_or_default();
+    let address = args.advertised(listen)?;
+    if address.contains(PATH_SEPARATOR) && role::is_connectable(listen) {
+        bail!(Usage(format!(
+            "a server with several addresses cannot listen only at {listen}; add --listen 0.0.0.0:PORT"
+        )));
+    }
     check(role, args, &file)?;
     let disks = storage
         .iter()
@@ -53,7 +65,7 @@ pub(crate) fn store(
     ];
     let edited = config::edit(&file, |document| {
         if role == Role::Mgmtd {
-            move_member(document, args);
+            move_member(document, args, &address);
         }
         for (key, text) in texts {
             if let Some(text) = text
@@ -128,15 +140,14 @@ fn text_of<'a>(document: &'a DocumentMut, key: &str) -> Option<&'a str> {
 }
 
 /// A manager tells others its entry in `members`.
-fn move_member(document: &mut DocumentMut, args: &ServeArgs) -> Option<()> {
+fn move_member(document: &mut DocumentMut, args: &ServeArgs, address: &str) -> Option<()> {
     let is_new = |listen: &&String| {
         text_of(document, "listen") != Some(listen)
             && !listen.starts_with("0.0.0.0:")
             && !listen.starts_with("[::]:")
     };
-    let address = args
-        .advertise
-        .as_ref()
+    args.advertise
+        .first()
         .or(args.listen.as_ref().filter(is_new))?;
     let id = document.get("node_id")?.as_integer()?.to_string();
     let entry = document

@@ -16,13 +16,15 @@ use common::{
     shutdown::ShutdownSignal,
     sync::Mutex,
 };
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use net::{Endpoint, probe};
 use types::{
+    access::{at_with_key_of, paths},
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::mgmtd::Probe,
+    status::Status,
 };
 
 use crate::{RoutingCache, is_silence};
@@ -56,6 +58,8 @@ struct Link {
     began: Instant,
     result: Result<u32, u8>,
     is_reported: bool,
+    /// The paths that have failed although another one has passed.
+    failed_paths: Vec<u8>,
     /// The durations of the last probes in microseconds, the newest first.
     samples: [u32; SAMPLES],
 }
@@ -119,6 +123,18 @@ impl Prober {
         shortest.filter(|(_, micros)| *micros > 0).collect()
     }
 
+    /// See `ServerDetails::failed_paths`.
+    pub fn failed_paths(&self) -> Vec<(NodeId, u8)> {
+        let (links, now) = (self.links.lock(), self.env.now());
+        let recent = links
+            .iter()
+            .filter(|(_, link)| now < link.began + 30 * TICK);
+        recent
+            .flat_map(|(peer, link)| link.failed_paths.iter().map(|index| (*peer, *index)))
+            .take(Probe::COUNT_MAX)
+            .collect()
+    }
+
     /// Probes until shutdown. A client has no id of its `own`.
     pub async fn run(self, own: Option<NodeId>, mut end: ShutdownSignal) {
         let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
@@ -167,11 +183,12 @@ impl Prober {
             .take_unanswered()
             .into_iter()
             .filter_map(|address| {
-                let node = map
-                    .nodes
-                    .values()
-                    .filter(is_alive)
-                    .find(|it| it.addresses.contains(&address))?;
+                let node = map.nodes.values().filter(is_alive).find(|it| {
+                    it.addresses
+                        .iter()
+                        .flat_map(|it| paths(it))
+                        .any(|it| Some(it) == paths(&address).next())
+                })?;
                 (with_managers || node.kind != NodeKind::Mgmtd).then_some((node.id, 1))
             });
         failing.chain(unanswered).take(Probe::COUNT_MAX).collect()
@@ -187,29 +204,46 @@ impl Prober {
             .map(|(peer, _)| *peer)
     }
 
-    async fn probe(&self, peer: NodeId, address: String, failures: u8) -> NodeId {
+    /// When the first attempt that has passed began, and its microseconds.
+    async fn probe_path(&self, address: String) -> Result<(Instant, u32), Status> {
         let first = self.env.now();
-        let (began, result) = loop {
+        loop {
             let began = self.env.now();
             match probe::echo(&self.endpoint, &address, began + LIMIT).await {
                 Ok(took) => {
-                    break (
-                        began,
-                        Ok(u32::try_from(took.as_micros()).unwrap_or(u32::MAX)),
-                    );
+                    return Ok((began, u32::try_from(took.as_micros()).unwrap_or(u32::MAX)));
                 }
-                // A refusal says nothing about the network.
-                Err(status) if !is_silence(status.code) => {
-                    self.links.lock().remove(&peer);
-                    return peer;
-                }
-                Err(_) if self.env.now() >= first + PATIENCE => {
-                    break (first, Err(failures.saturating_add(1)));
+                Err(status) if !is_silence(status.code) || self.env.now() >= first + PATIENCE => {
+                    return Err(status);
                 }
                 Err(_) => self.env.sleep(PAUSE).await,
             }
-        };
+        }
+    }
+
+    async fn probe(&self, peer: NodeId, address: String, failures: u8) -> NodeId {
+        let first = self.env.now();
+        let results =
+            join_all(paths(&address).map(|host| self.probe_path(at_with_key_of(host, &address))))
+                .await;
         let mut links = self.links.lock();
+        let (began, result) = match results.iter().flatten().min_by_key(|(_, micros)| *micros) {
+            Some(&(began, micros)) => (began, Ok(micros)),
+            None if results
+                .iter()
+                .all(|it| it.as_ref().is_err_and(|it| is_silence(it.code))) =>
+            {
+                (first, Err(failures.saturating_add(1)))
+            }
+            // A refusal says nothing about the network.
+            None => {
+                links.remove(&peer);
+                return peer;
+            }
+        };
+        let failed = (0..)
+            .zip(&results)
+            .filter(|(_, it)| it.is_err() && result.is_ok());
         let mut samples = links
             .get(&peer)
             .map(|link| link.samples)
@@ -222,6 +256,7 @@ impl Prober {
                 began,
                 result,
                 is_reported: false,
+                failed_paths: failed.map(|(index, _)| index).collect(),
                 samples,
             },
         );

@@ -188,6 +188,9 @@ impl Server {
 /// Takes a request from a transport: starts its handler and returns at once.
 pub(crate) type Accept = Arc<dyn Fn(Arrived) + Send + Sync>;
 
+/// The method that checks a path. It has a short limit too.
+pub(crate) const CHECK_PATH: u16 = 104;
+
 /// A request as transports carry it.
 pub(crate) struct Outgoing {
     /// The method's name in logs.
@@ -216,7 +219,7 @@ impl Outgoing {
         !matches!(
             Service::from_number(self.service),
             Some(Service::Mgmtd | Service::Raft)
-        )
+        ) && (self.service, self.method) != (Service::Test as u16, CHECK_PATH)
     }
 }
 

@@ -4,9 +4,16 @@
 //! Addresses: `tcp://host:port`, `host:port` (the same), `host:port#KEY` for a server that must
 //! have this public key, `mem://name`. Calls to a server on the same host use shared memory if the
 //! endpoint's buffers lie in it (`Transports::buffers`), and calls to other hosts use RDMA if both
-//! sides have it.
+//! sides have it. `host:port+host:port#KEY` names a server with several paths.
 
-use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
+mod multipath;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    pin::pin,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use common::{
@@ -19,12 +26,13 @@ use common::{
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use types::{
-    access::without_key,
+    access::{at_with_key_of, paths, without_key},
     codec::{self, DecodeError},
-    envelope::ReplyFields,
-    id::{ClientId, ClusterId},
+    envelope::{ReplyFields, RequestFields},
+    id::{ClientId, ClusterId, RequestId},
     rpc::{Caller, Rpc},
     status::{Status, StatusCode},
+    user::Identity,
 };
 
 use crate::{
@@ -122,6 +130,7 @@ struct Inner {
     config: Arc<NetConfig>,
     transports: Transports,
     pool: Pool,
+    multipaths: Mutex<BTreeMap<String, Arc<multipath::Multipath>>>,
     /// See `take_unanswered`.
     unanswered: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -144,6 +153,7 @@ impl Endpoint {
         Self(Arc::new(Inner {
             unanswered: Arc::default(),
             env: env.clone(),
+            multipaths: Mutex::default(),
             pool: Pool::new(
                 env.clone(),
                 config.clone(),
@@ -186,6 +196,7 @@ impl Endpoint {
             buffers: buffers.clone(),
             config: config.clone(),
             transports: transports.clone(),
+            multipaths: Mutex::default(),
             pool: Pool::new(
                 env.clone(),
                 config.clone(),
@@ -200,7 +211,10 @@ impl Endpoint {
     /// Closes the connections to an address when their calls have ended. A later call connects
     /// again.
     pub fn disconnect(&self, address: &str) {
-        self.0.pool.disconnect(address);
+        self.0.multipaths.lock().remove(address);
+        for host in paths(address) {
+            self.0.pool.disconnect(&at_with_key_of(host, address));
+        }
     }
 
     pub(crate) fn env(&self) -> &Env {
@@ -222,6 +236,17 @@ impl Endpoint {
         let number = self.0.env.random_u128();
         let own = self.protection().and_then(Protection::own_key);
         own.map_or(ClientId(number), |key| client_id(key, number))
+    }
+
+    /// The caller of requests for which no server stores a result.
+    pub fn own_caller(&self) -> Caller {
+        Caller {
+            client: self.new_client_id(),
+            request: RequestId(0),
+            identity: Identity::root(),
+            grant: None,
+            fields: RequestFields::default(),
+        }
     }
 
     /// Notes which cluster this process belongs to. Servers of other clusters refuse its
@@ -417,13 +442,13 @@ impl Endpoint {
         } else {
             usize::MAX
         };
-        let connection = self.0.pool.get(&peer, longest, outgoing.deadline).await;
-        let reply = match connection {
-            Ok(connection) => match self.route(&*connection, &mut outgoing).await {
-                Ok(()) => connection.call(outgoing).await,
-                Err(status) => RawReply::unsent(status, Vec::new()),
-            },
-            Err(status) => RawReply::unsent(status, outgoing.bulk.destinations),
+        let reply = if peer.has_several_paths {
+            Box::pin(self.send_on_any_path(address, longest, outgoing)).await
+        } else {
+            match self.0.pool.get(&peer, longest, outgoing.deadline).await {
+                Ok(connection) => self.send_on(&*connection, outgoing).await,
+                Err(status) => RawReply::unsent(status, outgoing.bulk.destinations),
+            }
         };
         match &reply.result {
             Ok(_) => trace::succeeded(),
@@ -433,6 +458,13 @@ impl Endpoint {
             }
         }
         reply
+    }
+
+    async fn send_on(&self, connection: &dyn Connection, mut outgoing: Outgoing) -> RawReply {
+        match self.route(connection, &mut outgoing).await {
+            Ok(()) => connection.call(outgoing).await,
+            Err(status) => RawReply::unsent(status, Vec::new()),
+        }
     }
 
     /// Replaces the memory of a program by buffers, unless the connection can use all of it.
@@ -508,10 +540,11 @@ impl Endpoint {
         longest: usize,
         deadline: Instant,
     ) -> Result<Arc<dyn Connection>, Status> {
-        self.0
-            .pool
-            .get(&self.0.pool.peer(address), longest, deadline)
-            .await
+        let peer = self.0.pool.peer(address);
+        if peer.has_several_paths {
+            return Ok(self.choose_path(address, None, longest, deadline).await?.0);
+        }
+        self.0.pool.get(&peer, longest, deadline).await
     }
 
     /// Serves `handler` at `listen` until shutdown. May be called for several addresses.

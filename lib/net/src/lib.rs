@@ -24,6 +24,7 @@ mod cluster_mark;
 mod connection;
 mod frame;
 mod metrics;
+mod paths;
 mod pool;
 mod rpc;
 mod transport;

@@ -22,6 +22,11 @@ const CLOSED: &str = "net_connections_closed_total";
 /// Connections a server holds now.
 const CONNECTIONS: &str = "net_server_connections";
 
+/// Payload bytes of calls to servers with several addresses, by address.
+const PATH_BYTES: &str = "net_path_bytes_total";
+/// Failed checks of such an address.
+const PATH_FAILURES: &str = "net_path_failures_total";
+
 type ByMethodAndCode = BTreeMap<(&'static str, Option<u16>), (Counter, Histogram)>;
 
 pub(crate) fn request(
@@ -95,4 +100,12 @@ pub(crate) fn connection_opened() {
 
 pub(crate) fn connection_closed() {
     gauge!(CONNECTIONS).decrement(1);
+}
+
+pub(crate) fn path_bytes(address: &str) -> Counter {
+    counter!(PATH_BYTES, "address" => address.to_owned())
+}
+
+pub(crate) fn path_failed(address: &str) {
+    counter!(PATH_FAILURES, "address" => address.to_owned()).increment(1);
 }

@@ -30,7 +30,7 @@ use common::{
 };
 use tokio::sync::watch;
 use types::{
-    access::without_key,
+    access::{PATH_SEPARATOR, without_key},
     status::{Status, StatusCode},
 };
 
@@ -84,6 +84,8 @@ pub(crate) struct Peer {
     pub(crate) address: Arc<str>,
     /// The address without a key, for people.
     pub(crate) name: Arc<str>,
+    /// Then only its paths have connections.
+    pub(crate) has_several_paths: bool,
     /// The first is for small calls, the others are for bulk data.
     slots: Vec<Mutex<Slot>>,
     next_bulk: AtomicUsize,
@@ -164,6 +166,15 @@ impl Pool {
         })
     }
 
+    pub(crate) fn purpose(&self) -> Purpose {
+        self.shared.purpose
+    }
+
+    /// Starts a task that may connect.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.shared.spawn(task);
+    }
+
     /// Gives up the connections to an address. Each one closes when its calls have ended.
     pub(crate) fn disconnect(&self, address: &str) {
         let peer = self.peers.lock().remove(address);
@@ -191,6 +202,7 @@ impl Pool {
         let peer = Arc::new(Peer {
             address: address.into(),
             name: without_key(address).into(),
+            has_several_paths: address.contains(PATH_SEPARATOR),
             slots: (0..=config.bulk_connections).map(|_| slot()).collect(),
             next_bulk: AtomicUsize::new(0),
         });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use common::env::{Env, Instant};
 use futures::future::join_all;
-use types::{envelope::RequestFields, id::RequestId, rpc::Caller, status::Status, user::Identity};
+use types::status::Status;
 
 use crate::{
     buf::Bulk,
@@ -35,16 +35,6 @@ pub struct Measured {
     pub write: f64,
 }
 
-fn caller(endpoint: &Endpoint) -> Caller {
-    Caller {
-        client: endpoint.new_client_id(),
-        request: RequestId(0),
-        identity: Identity::root(),
-        grant: None,
-        fields: RequestFields::default(),
-    }
-}
-
 /// Asks a server for its release. This is also the cheapest way to find out whether it can be
 /// reached.
 ///
@@ -56,7 +46,7 @@ pub async fn release(
     deadline: Instant,
 ) -> Result<String, Status> {
     endpoint
-        .ask::<Release>(address, &caller(endpoint), &(), deadline)
+        .ask::<Release>(address, &endpoint.own_caller(), &(), deadline)
         .await
 }
 
@@ -79,7 +69,7 @@ pub async fn echo(
     endpoint.connection_to(address, 0, deadline).await?;
     let (began, bytes) = (env.now(), Bytes::from_static(&ZEROS));
     endpoint
-        .ask::<Echo>(address, &caller(&endpoint), &bytes, deadline)
+        .ask::<Echo>(address, &endpoint.own_caller(), &bytes, deadline)
         .await?;
     Ok(env.now().saturating_duration_since(began))
 }
@@ -94,7 +84,7 @@ pub async fn measure(
     address: &str,
     duration: Duration,
 ) -> Result<Measured, Status> {
-    let caller = caller(endpoint);
+    let caller = endpoint.own_caller();
     let ask = async || {
         let deadline = env.now() + LIMIT;
         endpoint.ask::<Fill>(address, &caller, &(), deadline).await

@@ -9,6 +9,7 @@
 //! Invariant: this crate depends on no role. The roles pass in everything that differs between
 //! them.
 
+mod advertised;
 mod claim;
 mod data_disk;
 mod error;
@@ -27,6 +28,7 @@ mod starting;
 mod stored_map;
 
 pub use crate::{
+    advertised::{advertised_address, ip_towards, is_connectable},
     claim::{ClaimStep, Claimant, Directory, NodeClaim},
     data_disk::DataDisk,
     error::StartError,

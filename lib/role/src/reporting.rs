@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use common::{config, env::Env, logging, panics};
+use discovery::Prober;
 use types::{
     node::NodeKind,
     release::{self, RELEASE},
@@ -59,6 +60,11 @@ pub(crate) async fn run<R: Role>(reports: Reports, env: Env, mut settings: Setti
         let mut details = ServerDetails {
             awaiting_restart: settings.awaiting_restart(),
             panic_count: panics::failed_requests(),
+            failed_paths: reports
+                .prober
+                .iter()
+                .flat_map(Prober::failed_paths)
+                .collect(),
             retransmitted: segments
                 .retransmitted(&std::fs::read_to_string("/proc/net/snmp").unwrap_or_default())
                 .unwrap_or(0),

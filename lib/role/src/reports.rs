@@ -7,7 +7,7 @@ use common::{
     config::{self, Config},
     env::Instant,
 };
-use discovery::MgmtdClient;
+use discovery::{MgmtdClient, Prober};
 use futures::future::BoxFuture;
 use tokio::sync::Notify;
 use types::{
@@ -74,6 +74,7 @@ pub struct Reports {
     pub(crate) details: ServerDetails,
     pub(crate) measure: Box<Measure>,
     pub(crate) urgent: Arc<Notify>,
+    pub(crate) prober: Option<Prober>,
     pub(crate) apply: Box<dyn Fn(toml::Table) + Send + Sync>,
 }
 
@@ -94,6 +95,7 @@ impl Reports {
             details: ServerDetails::default(),
             measure: Box::new(|_| Measurements::default()),
             urgent: Arc::default(),
+            prober: None,
             apply: Box::new(drop),
         }
     }

@@ -134,6 +134,7 @@ mod tests {
     async fn a_failed_server_that_does_not_end_exits_after_the_limit() {
         let (env, shutdown) = (Env::real(), Shutdown::new());
         let addresses = Addresses {
+            managers: &[],
             listen: "127.0.0.1:0",
             advertise: &[],
             admin: "127.0.0.1:0",

@@ -14,7 +14,9 @@ use common::{
 };
 use discovery::{MgmtdClient, Prober, RoutingCache};
 use net::{Endpoint, Handler, Server, protection::Protection};
+use tokio::sync::watch;
 use types::{
+    access::{PATH_SEPARATOR, host_of, without_key},
     claim::Claim,
     extension::Extensions,
     id::{BootId, DirectoryLockId, NodeId},
@@ -25,6 +27,7 @@ use types::{
 };
 
 use crate::{
+    advertised::Finder,
     claim::{Claimant, Claiming, Directory, NodeClaim},
     error::StartError,
     heartbeat::{self, Reporter},
@@ -43,9 +46,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Addresses<'a> {
     /// The address for requests.
     pub listen: &'a str,
-    /// The addresses that other processes are told. If this is empty, they are told the address on
-    /// which the server listens.
+    /// The addresses that other processes are told, or their networks. If this is empty, they are
+    /// told the address on which the server listens.
     pub advertise: &'a [String],
+    /// If it listens on all interfaces, that is the address from which it reaches these.
+    pub managers: &'a [String],
     /// The address of the admin port.
     pub admin: &'a str,
     /// The name of the server for people; empty for that of the machine.
@@ -59,7 +64,7 @@ pub struct Addresses<'a> {
 pub struct Starting {
     env: Env,
     server: Server,
-    advertised: Vec<String>,
+    advertised: watch::Receiver<String>,
     admin_address: SocketAddr,
     name: String,
     readiness: Readiness,
@@ -77,6 +82,7 @@ pub struct Starting {
 /// the results of its probes.
 struct Confirming<R> {
     reporter: R,
+    advertised: watch::Receiver<String>,
     prober: Option<Prober>,
     protection: Option<Protection>,
 }
@@ -85,6 +91,7 @@ impl<R: Reporter> Reporter for Confirming<R> {
     fn report(&mut self, heartbeat: &mut Heartbeat) {
         let protection = self.protection.as_ref();
         heartbeat.principals = protection.map_or(RoutingVersion(0), Protection::version);
+        heartbeat.addresses = vec![self.advertised.borrow().clone()];
         if let Some(protection) = protection {
             // The server may have got a key since the last heartbeat.
             for address in &mut heartbeat.addresses {
@@ -121,7 +128,7 @@ impl Starting {
     /// `readiness` what is not ready yet.
     ///
     /// # Errors
-    /// `Admin` and `Listen`.
+    /// `Admin`, `Listen`, and `Config` for wrong addresses.
     pub async fn listen(
         env: &Env,
         endpoint: &Endpoint,
@@ -139,17 +146,24 @@ impl Starting {
         let server = endpoint
             .serve(addresses.listen, handler, shutdown.signal())
             .await?;
-        let advertised = match addresses.advertise {
-            [] => vec![server.address()],
-            addresses => {
-                let protection = endpoint.protection();
-                let with_key = |address: &String| match protection {
-                    Some(protection) => protection.address(address),
-                    None => address.clone(),
-                };
-                addresses.iter().map(with_key).collect()
-            }
+        let finder = Finder {
+            entries: addresses.advertise.to_vec(),
+            listen: without_key(&server.address()).to_owned(),
+            managers: addresses.managers.to_vec(),
         };
+        let first = finder
+            .find("")
+            .map_err(|reason| StartError::Config { reason })?;
+        if first.contains(PATH_SEPARATOR)
+            && endpoint
+                .protection()
+                .and_then(Protection::own_key)
+                .is_none()
+        {
+            let reason = "only a key shows that several addresses lead to the same server; advertise one, or protect the cluster first: penstock admin access start --help".to_owned();
+            return Err(StartError::Config { reason });
+        }
+        let (found, advertised) = watch::channel(first);
         let mut starting = Self {
             env: env.clone(),
             server,
@@ -170,6 +184,15 @@ impl Starting {
             claim: None,
         };
         starting.add([admin]);
+        if finder.can_change() {
+            let (following, mut end) = (finder.follow(env.clone(), found), shutdown.signal());
+            starting.spawn("addresses", async move {
+                tokio::select! {
+                    () = following => {}
+                    () = end.wait() => {}
+                }
+            });
+        }
         Ok(starting)
     }
 
@@ -178,9 +201,9 @@ impl Starting {
         self.server.address()
     }
 
-    /// The best address for other processes.
-    pub fn advertised(&self) -> &str {
-        &self.advertised[0]
+    /// The address for other processes, without the key.
+    pub fn advertised(&self) -> watch::Receiver<String> {
+        self.advertised.clone()
     }
 
     /// Triggering this ends the server.
@@ -199,7 +222,7 @@ impl Starting {
         reports.details.admin_address = if self.admin_address.ip().is_unspecified() {
             format!(
                 "{}:{}",
-                host_of(self.advertised()),
+                host_of(&self.advertised.borrow()),
                 self.admin_address.port()
             )
         } else {
@@ -316,7 +339,7 @@ impl Starting {
                 .as_ref()
                 .map_or_else(|| BootId(self.env.random_u64()), NodeClaim::boot),
             number: HeartbeatNumber(0),
-            addresses: self.advertised.clone(),
+            addresses: Vec::new(),
             tags,
             disks: Vec::new(),
             targets: Vec::new(),
@@ -331,6 +354,7 @@ impl Starting {
             extensions: Extensions::NONE,
         };
         let reporter = Confirming {
+            advertised: self.advertised(),
             reporter,
             protection: self.endpoint.protection().cloned(),
             prober: self.prober.clone(),
@@ -363,7 +387,10 @@ impl Starting {
             workers: self.workers,
             done: env.spawn("server", done),
             leaving: None,
-            reports: self.reports,
+            reports: self.reports.map(|reports| Reports {
+                prober: self.prober,
+                ..reports
+            }),
             claim: self.claim,
         }
     }
@@ -384,11 +411,6 @@ async fn end_tasks(env: &Env, tasks: Vec<Supervised>, limit: Option<Duration>) {
         }
         let _ended = supervisor.join().await;
     }
-}
-
-/// An address without its port and key.
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 async fn serve_admin(

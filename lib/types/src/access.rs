@@ -7,7 +7,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use crate::key::{
-    ParseKeyError, PublicKey, at_with_key_of, has_key, parse_key, split_address, without_key,
+    PATH_SEPARATOR, PATHS_MAX, ParseKeyError, PublicKey, at_with_key_of, has_key, host_of,
+    parse_key, paths, split_address, without_key,
 };
 use crate::{cluster::node::NodeKind, id::NodeId};
 

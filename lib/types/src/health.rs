@@ -104,6 +104,8 @@ kinds! {
     MapNotStored = "map-not-stored", Warning;
     /// Probes fail between two servers, or from a client to a server that is alive.
     LinkCut = "link-cut", Warning;
+    /// A server or a client reaches a server only at some of its addresses.
+    PathFailed = "path-failed", Warning;
     /// Five probes in a row from a storage node to another server have taken five times as long as
     /// is typical, and more than 20 ms.
     LinkSlow = "link-slow", Warning;

@@ -73,6 +73,22 @@ pub fn without_key(address: &str) -> &str {
     address.split_once('#').map_or(address, |(host, _)| host)
 }
 
+/// The most paths of a server (protocol LK1).
+pub const PATHS_MAX: usize = 8;
+/// Stands between the paths in the address of a server: `host:port+host:port#KEY`.
+pub const PATH_SEPARATOR: &str = "+";
+
+/// Host and port of each path in an address.
+pub fn paths(address: &str) -> impl Iterator<Item = &str> + Clone {
+    without_key(address).split(PATH_SEPARATOR).take(PATHS_MAX)
+}
+
+/// The host of the first path in an address.
+pub fn host_of(address: &str) -> &str {
+    let first = paths(address).next().unwrap_or(address);
+    first.rsplit_once(':').map_or(first, |(host, _)| host)
+}
+
 /// Host and port of one address with the key of another one, if that has a key. For a server that
 /// has moved, or has a new key.
 pub fn at_with_key_of(host: &str, keyed: &str) -> String {

@@ -96,6 +96,8 @@ pub struct ServerDetails {
     pub failing_work: Vec<String>,
     /// How many of a thousand TCP segments its machine has lately sent again.
     pub retransmitted: u64,
+    /// The servers that it reaches only on some paths, each with the index of a failing one.
+    pub failed_paths: Vec<(NodeId, u8)>,
 }
 
 /// See `ServerDetails::quotas`.

@@ -12,7 +12,7 @@ use types::{
     node::{NodeKind, NodeStatus},
     report::{FILESETS_MAX, Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
     routing::RoutingInfo,
-    rpc::mgmtd::Waits,
+    rpc::mgmtd::{Probe, Waits},
     setting::Effect,
     timeouts::{REPORT_INTERVAL, exceeds},
 };
@@ -137,6 +137,7 @@ impl Reports {
             .map(|it| &mut it.path)
             .chain(details.quotas.iter_mut().map(|it| &mut it.path));
         texts.chain(paths).for_each(clean);
+        cut(&mut details.failed_paths, Probe::COUNT_MAX);
         self.details.insert(node, Arc::new(details));
     }
 
@@ -153,6 +154,7 @@ impl Reports {
             details.awaiting_restart.clear();
             details.quotas.clear();
             details.failing_work.clear();
+            details.failed_paths.clear();
             (details.panic_count, details.retransmitted) = (0, 0);
             details
                 .disks
@@ -207,6 +209,7 @@ impl Reports {
                 .chain([&mut description])
                 .for_each(clean);
             cut(&mut waits.unreachable, CLIENTS_MAX);
+            cut(&mut waits.failed_paths, Probe::COUNT_MAX);
             self.clients.insert(client, (now, description, waits));
         }
     }

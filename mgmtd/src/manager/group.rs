@@ -13,7 +13,7 @@ use common::{
 };
 use net::protection::Identified;
 use types::{
-    access::{Role, at_with_key_of},
+    access::{Role, at_with_key_of, has_key, paths, without_key},
     id::NodeId,
     node::NodeKind,
     rpc::{
@@ -25,7 +25,7 @@ use types::{
 
 use super::{Manager, REPLY_TIME, STRING_BYTES_MAX, access::managers, bootstrap::Obstacle};
 use crate::{
-    raft::{Members, Peer, Peers, not_leader},
+    raft::{Members, Peer, Peers, merge_addresses, not_leader},
     state::{
         cluster::{Cluster, id_conflict},
         command::{Asked, Command},
@@ -63,8 +63,7 @@ impl Manager {
         let configured = self.configured.lock().get(&member).cloned();
         let logged = self.member.members().address(member).cloned();
         match (configured, logged) {
-            // The key in the log is newer.
-            (Some(configured), Some(logged)) => Some(at_with_key_of(&configured, &logged)),
+            (Some(configured), Some(logged)) => Some(merge_addresses(&logged, &configured)),
             (configured, logged) => configured.or(logged),
         }
     }
@@ -75,7 +74,10 @@ impl Manager {
         let configured = self.configured.lock();
         let reached = |listed: &BTreeMap<NodeId, String>| -> Vec<(NodeId, String)> {
             let reached = listed.iter().map(|(id, address)| {
-                let configured = configured.get(id).unwrap_or(address);
+                let configured = configured
+                    .get(id)
+                    .filter(|_| *id == self.member.id() || !has_key(address))
+                    .unwrap_or(address);
                 (*id, at_with_key_of(configured, address))
             });
             reached.collect()
@@ -343,14 +345,46 @@ impl Manager {
         Err(Status::new(StatusCode::UnknownEntity, message))
     }
 
-    /// Writes the new addresses of members to the log.
+    /// Writes the new address of a member to the log if its key is there (protocol GR10). A copy of
+    /// a manager must not take the place of one that still answers.
+    pub(super) async fn follow_move(
+        &self,
+        id: NodeId,
+        logged: &str,
+        new: &str,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        if without_key(new) == without_key(logged) || !paths(new).all(role::is_connectable) {
+            return Ok(());
+        }
+        let (new, now) = (at_with_key_of(new, logged), self.env.now());
+        let until = now + deadline.saturating_duration_since(now) * 3 / 4;
+        // No configuration has another address for this id.
+        let [here, there] = [&new, logged].map(|it| Peer {
+            id: NodeId(0),
+            address: it.to_owned(),
+        });
+        let (is_here, is_there) = tokio::join!(
+            self.peers.connects(&here, until),
+            self.peers.connects(&there, until)
+        );
+        if !is_here || is_there && !paths(&new).any(|new| paths(logged).any(|it| it == new)) {
+            return Ok(());
+        }
+        tracing::info!(manager = %id, address = without_key(&new), "a manager has moved");
+        self.member
+            .set_addresses(&BTreeMap::from([(id, new)]), deadline)
+            .await
+    }
+
+    /// Writes the new addresses of members without keys to the log.
     async fn update_addresses(&self, members: &Members, deadline: Instant) -> Result<(), Status> {
         let moved: BTreeMap<NodeId, String> = members
             .voters
             .iter()
             .filter_map(|(id, logged)| {
                 let now = self.address_of(*id)?;
-                (now != *logged).then_some((*id, now))
+                (now != *logged && !has_key(logged)).then_some((*id, now))
             })
             .collect_tree();
         if moved.is_empty() {

@@ -7,6 +7,7 @@ use common::env::Instant;
 use types::{
     access::{Admission, Encryption, PublicKey, at_with_key_of, has_key, split_address},
     id::NodeId,
+    node::NodeKind,
     rpc::{
         access::{Keyless, SetAdmissionRequest},
         mgmtd::Heartbeat,
@@ -157,7 +158,13 @@ impl Manager {
                 .map(drop);
         }
         if cluster.access.policy.admission != Admission::Everyone {
-            return Ok(());
+            let members = (heartbeat.kind == NodeKind::Mgmtd)
+                .then(|| self.member.members())
+                .filter(|it| !it.changing);
+            return match members.as_ref().and_then(|it| it.voters.get(&node)) {
+                Some(logged) => self.follow_move(node, logged, address, deadline).await,
+                None => Ok(()),
+            };
         }
         if entry_to_enroll(&cluster, node, key).is_some() {
             self.propose(Command::Enroll(node, key), deadline).await?;

@@ -24,6 +24,7 @@ use openraft::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use types::{
+    access::{PATH_SEPARATOR, at_with_key_of, has_key, paths},
     codec,
     id::NodeId,
     rpc::mgmtd::{EnlistManagerRequest, Heartbeat, HeartbeatReply, ManagersReply},
@@ -58,6 +59,19 @@ pub(crate) enum RaftMethod {
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
     pub(crate) address: String,
+}
+
+/// Where to try a member that may have moved. Its key shows which address is right. Without one,
+/// the configuration decides.
+pub(crate) fn merge_addresses(logged: &str, configured: &str) -> String {
+    if !has_key(logged) {
+        return configured.to_owned();
+    }
+    let more = paths(configured).filter(|new| paths(logged).all(|it| it != *new));
+    at_with_key_of(
+        &Vec::from_iter(more.chain(paths(logged))).join(PATH_SEPARATOR),
+        logged,
+    )
 }
 
 /// Sends requests to the other members.

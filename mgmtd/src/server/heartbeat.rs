@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use types::{
     id::NodeId,
     rpc::mgmtd::{Heartbeat, HeartbeatReply},
-    status::Status,
+    status::{Status, StatusCode},
     version::RoutingVersion,
 };
 
@@ -30,6 +30,10 @@ pub(crate) struct Heartbeats {
     /// The term in which this manager leads.
     pub(crate) terms: watch::Receiver<Option<Term>>,
     pub(crate) disk: DataDisk,
+    /// The heartbeats in a row that no leader has answered.
+    pub(crate) failures: usize,
+    /// The member that is asked while no leader reaches this one, for example after a move.
+    pub(crate) guess: Option<NodeId>,
     /// Gets the version of the state that a leader has named first. From that version on, the state
     /// here is current.
     pub(crate) current_from: watch::Sender<Option<RoutingVersion>>,
@@ -41,7 +45,11 @@ impl Heartbeats {
         heartbeat: &Heartbeat,
         deadline: Instant,
     ) -> Result<HeartbeatReply, Status> {
-        match self.member.last_leader() {
+        match self
+            .guess
+            .filter(|_| !self.member.believes_to_lead())
+            .or(self.member.last_leader())
+        {
             Some(leader) if leader != self.member.id() => {
                 let leader = self.peer(leader);
                 self.peers.heartbeat(&leader, heartbeat, deadline).await
@@ -67,6 +75,21 @@ impl Reporter for Heartbeats {
     async fn send(&mut self, heartbeat: &Heartbeat, sent: Instant) -> Result<(), Status> {
         let answer = self.ask(heartbeat, sent + LIMIT).await;
         self.manager.note_heartbeat(answer.as_ref().map(|_| ()));
+        if answer.as_ref().is_err_and(|status| {
+            matches!(
+                status.code,
+                StatusCode::NotLeader | StatusCode::Unreachable | StatusCode::DeadlineExceeded
+            )
+        }) {
+            self.failures += 1;
+            let members = self.member.members().voters;
+            let next = members.keys().nth(self.failures / 2 % members.len().max(1));
+            self.guess = next
+                .copied()
+                .filter(|_| self.failures > 2 && self.failures.is_multiple_of(2));
+        } else {
+            self.failures = 0;
+        }
         if let Ok(reply) = &answer
             && self.current_from.borrow().is_none()
         {

@@ -17,8 +17,6 @@ use futures::future::BoxFuture;
 use net::Endpoint;
 use role::Recipient;
 use types::{
-    envelope::RequestFields,
-    id::RequestId,
     report::ServerReport,
     rpc::{
         Caller, Rpc,
@@ -26,7 +24,6 @@ use types::{
     },
     setting::SettingValues,
     status::Status,
-    user::Identity,
 };
 
 use crate::{leader::events::Events, manager::Manager, raft::RaftMember};
@@ -63,13 +60,7 @@ impl ToLeader {
             manager: manager.clone(),
             member: member.clone(),
             endpoint: endpoint.clone(),
-            caller: Caller {
-                client: endpoint.new_client_id(),
-                request: RequestId(0),
-                identity: Identity::root(),
-                grant: None,
-                fields: RequestFields::default(),
-            },
+            caller: endpoint.own_caller(),
             dir,
             stored_ns,
         }

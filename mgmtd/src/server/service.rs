@@ -12,7 +12,7 @@ use futures::future::join_all;
 use net::{Endpoint, Incoming, Router};
 use serde::{Deserialize, Serialize};
 use types::{
-    access::{PublicKey, Roles, at_with_key_of},
+    access::{PublicKey, Roles},
     envelope::RequestFields,
     id::{ClientId, NodeId, RequestId},
     node::NodeKind,
@@ -38,7 +38,7 @@ use types::{
 use super::audit;
 use crate::{
     manager::{Manager, Paced, SURVEYED_MAX, check_node, check_sender},
-    raft::{Peer, Peers, RaftMember, RaftMethod, membership::Membership},
+    raft::{Peer, Peers, RaftMember, RaftMethod, membership::Membership, merge_addresses},
     state::command::Asked,
 };
 
@@ -376,8 +376,7 @@ fn owner(incoming: &Incoming) -> Option<&str> {
 pub(crate) struct NetPeers {
     endpoint: Endpoint,
     caller: Caller,
-    /// The addresses in the configuration. They take precedence over those in the log, because
-    /// members may have moved.
+    /// The addresses in the configuration, to which members may have moved.
     configured: BTreeMap<NodeId, String>,
     membership: Arc<Membership>,
 }
@@ -406,7 +405,7 @@ impl NetPeers {
 
     fn address(&self, peer: &Peer) -> String {
         let configured = self.configured.get(&peer.id).unwrap_or(&peer.address);
-        at_with_key_of(configured, &peer.address)
+        merge_addresses(&peer.address, configured)
     }
 
     /// Returns the id of a node if this manager reaches it.

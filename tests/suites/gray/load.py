@@ -10,15 +10,17 @@ import json
 import mmap
 import os
 import struct
+import subprocess
 import sys
 import threading
 import time
 from itertools import count
 from pathlib import Path
 
-from suite import put
+from suite import PROGRAM, PYTHON, put
 from world import CHAINS
 
+LIBRARY = Path(PROGRAM).parent / "examples/libpenstock.so"
 CHUNK, PIECE = 1 << 20, 128 << 10
 
 
@@ -89,6 +91,17 @@ def rings(own):
         earlier = max(0, number - CHAINS // 2)
         transfer(True, earlier)
         yield ctypes.string_at(memory[0], PIECE) == content(earlier)
+
+
+def start_loads(world):
+    coded = world.mounts[0].dir / "coded"
+    coded.mkdir()
+    put(coded / "file", b"".join(content(number, CHUNK) for number in range(CHAINS)))
+    world.code(coded)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    loads = {it: subprocess.Popen([*it.enter, PYTHON, __file__, it.dir, LIBRARY], **pipes) for it in world.mounts}
+    assert all(load.stdout.readline() for load in loads.values()), "a load did not start"
+    return loads
 
 
 def main():

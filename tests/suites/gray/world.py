@@ -1,4 +1,4 @@
-"""A protected cluster whose hosts are network namespaces on one bridge, and the means to break its parts."""
+"""A protected cluster whose hosts are network namespaces on one or two bridges, and the means to break its parts."""
 
 import json
 import os
@@ -13,15 +13,23 @@ CHAINS = 8
 
 
 class Host:
-    def __init__(self, role, number, repairs):
+    def __init__(self, role, number, repairs, networks):
         self.role, self.name, self.repairs = role, f"{role}{number}", repairs
         self.ip = f"10.78.{list(COUNTS).index(role) + 1}.{number}"
         self.dir = Path(self.name).resolve()
         self.enter = ["nsenter", f"--net=/run/netns/{self.name}"]
         run("ip", "netns", "add", self.name)
-        run("ip", "link", "add", self.name, "type", "veth", "peer", "name", "eth0", "netns", self.name)
-        run("ip", "link", "set", self.name, "master", "switch", "up")
-        run(*self.enter, "sh", "-ec", f"ip link set lo up; ip link set eth0 up; ip addr add {self.ip}/16 dev eth0")
+        self.ports = [f"{self.name}-{it}" for it in range(networks)]
+        for index, port in enumerate(self.ports):
+            card, ip = f"eth{index}", self.ip.replace("78", str(78 + index))
+            run("ip", "link", "add", port, "type", "veth", "peer", "name", card, "netns", self.name)
+            run("ip", "link", "set", port, "master", f"switch{index}", "up")
+            run(*self.enter, "sh", "-ec", f"ip link set lo up; ip link set {card} up; ip addr add {ip}/16 dev {card}")
+
+    def restart(self, *options):
+        self.process.terminate()
+        self.process.wait()
+        self.start(self.role, "--data", self.dir, *options)
 
     def start(self, *words, token=None):
         with open(f"{self.name}.log", "a") as log:
@@ -29,15 +37,15 @@ class Host:
             self.process = subprocess.Popen([*self.enter, PROGRAM, *words], env=environment, stdout=log, stderr=log)
 
     def limit(self, megabits):
-        """Limits both directions of the link."""
+        """Limits both directions of each link."""
         bucket = ["root", "tbf", "rate", f"{megabits}mbit", "burst", "16k", "latency", "100ms"]
-        for place, device in ([], self.name), (self.enter, "eth0"):
+        for place, device in [([], it) for it in self.ports] + [(self.enter, f"eth{it[-1]}") for it in self.ports]:
             run(*place, "tc", "qdisc", "add", "dev", device, *bucket)
             self.repairs.callback(run, *place, "tc", "qdisc", "del", "dev", device, "root")
 
-    def received(self):
+    def received(self, network=0):
         """The bytes that the host has received, without the headers of Ethernet, IP and TCP."""
-        port = json.loads(run("ip", "-json", "-stats", "link", "show", self.name))[0]["stats64"]
+        port = json.loads(run("ip", "-json", "-stats", "link", "show", self.ports[network]))[0]["stats64"]
         return port["tx"]["bytes"] - 66 * port["tx"]["packets"]
 
     def make_disk(self):
@@ -57,14 +65,15 @@ class Host:
 class World:
     """Each fault lasts until `repairs` is closed."""
 
-    def __init__(self):
+    def __init__(self, networks):
         self.repairs = ExitStack()
         run("mount", "-t", "tmpfs", "tmpfs", "/run")
-        run("sh", "-ec", "ip link add switch type bridge; ip link set switch up; ip addr add 10.78.0.1/16 dev switch")
+        for it in range(networks):
+            run("sh", "-ec", f"ip link add switch{it} type bridge; ip link set switch{it} up; ip addr add 10.{78 + it}.0.1/16 dev switch{it}")
         run("nft", "add table bridge faults; add chain bridge faults lost { type filter hook forward priority 0; }")
-        hosts = ([Host(role, number + 1, self.repairs) for number in range(count)] for role, count in COUNTS.items())
+        hosts = ([Host(role, number + 1, self.repairs, networks) for number in range(count)] for role, count in COUNTS.items())
         self.managers, self.metas, self.storage, self.mounts = hosts
-        self.start_servers()
+        self.start_servers(["--advertise", "10.78.0.0/15"] if networks > 1 else [])
         admin("chain", "create", "--replicas", 3, "--count", CHAINS)
         admin("chain", "create", "--code", "2+1", "--table", 2, "--count", 4)
         self.until_healthy()
@@ -74,13 +83,13 @@ class World:
             host.start("mount", host.dir, "--foreground", "--cluster", f"{host.dir}.toml", token=token)
             until("the mount", host.dir.is_mount)
 
-    def start_servers(self):
+    def start_servers(self, advertise):
         first, *others = self.managers + self.storage + self.metas
-        first.start("mgmtd", "--data", first.dir, "--name", first.name, "--listen", f"{first.ip}:7400", "--bootstrap")
+        first.start("mgmtd", "--data", first.dir, "--name", first.name, "--listen", "0.0.0.0:7400", "--advertise", "10.78.0.0/15", "--bootstrap")
         os.environ["PENSTOCK_CLUSTER"] = str(first.dir / "admin.toml")
         until("the first manager", lambda: works("admin", "node", "list"), pause=0.1)
         for host in others:
-            options = ["--data", host.dir, "--name", host.name]
+            options = ["--data", host.dir, "--name", host.name, *advertise]
             if host.role == "storage":
                 host.make_disk()
                 options += ["--disk", host.disk]

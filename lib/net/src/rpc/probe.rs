@@ -20,7 +20,7 @@ pub(crate) const BYTES: usize = 1 << 20;
 pub(crate) const ECHO_BYTES: usize = 32 << 10;
 
 macro_rules! methods {
-    ($($(#[$doc:meta])* $name:ident = $number:literal, $request:ty => $response:ty, by $callers:expr;)*) => {$(
+    ($($(#[$doc:meta])* $name:ident = $number:expr, $request:ty => $response:ty, by $callers:expr;)*) => {$(
         $(#[$doc])*
         pub(crate) enum $name {}
 
@@ -44,6 +44,8 @@ methods! {
     Release = 102, () => String, by callers::ALL;
     /// Returns its request.
     Echo = 103, Bytes => Bytes, by callers::ALL;
+    /// The same on a connection that others use too.
+    CheckPath = crate::connection::CHECK_PATH, Bytes => Bytes, by callers::ALL;
 }
 
 /// Answers `Fill`.
@@ -72,4 +74,9 @@ pub(super) async fn fill(pool: BufPool, incoming: Arc<Incoming>) -> Result<(), S
 /// Answers `Take`.
 pub(super) async fn take(incoming: Arc<Incoming>) -> Result<(), Status> {
     incoming.pull(BulkIndex(0)).await.map(drop)
+}
+
+/// Answers `Echo` and `CheckPath`.
+pub(super) fn echo(bytes: Bytes) -> std::future::Ready<Result<Bytes, Status>> {
+    std::future::ready(Ok(bytes.slice(..bytes.len().min(ECHO_BYTES))))
 }

@@ -66,9 +66,8 @@ static PROBE: LazyLock<Router<BufPool>> = LazyLock::new(|| {
     Router::with_state(&BufPool::new(PROBE_POOL_BYTES))
         .on::<Fill, _>(|pool, (), incoming| probe::fill(pool, incoming))
         .on::<Take, _>(|_, (), incoming| probe::take(incoming))
-        .on::<probe::Echo, _>(async |_, bytes, _| {
-            Ok(bytes.slice(..bytes.len().min(probe::ECHO_BYTES)))
-        })
+        .on::<probe::Echo, _>(|_, bytes, _| probe::echo(bytes))
+        .on::<probe::CheckPath, _>(|_, bytes, _| probe::echo(bytes))
         .on::<Release, _>(async |_, (), _| Ok(RELEASE.to_owned()))
 });
 

@@ -10,6 +10,7 @@ type Ended = Arc<Mutex<Vec<&'static str>>>;
 
 async fn listen(env: &Env, shutdown: &Shutdown) -> Starting {
     let addresses = Addresses {
+        managers: &[],
         listen: "127.0.0.1:0",
         advertise: &[],
         admin: "127.0.0.1:0",

@@ -40,7 +40,7 @@ pub struct Node {
     pub id: NodeId,
     /// Its role.
     pub kind: NodeKind,
-    /// The addresses at which it accepts connections, `host:port`, the preferred one first.
+    /// Callers use the first one, which has all its paths and its key (`access::paths`).
     pub addresses: Vec<String>,
     /// Failure domains from the largest to the smallest, for example `rack=3`.
     pub tags: Vec<String>,

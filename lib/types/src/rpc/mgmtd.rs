@@ -274,6 +274,8 @@ impl Probe {
 pub struct Waits {
     /// The servers that are alive, and that it cannot reach.
     pub unreachable: Vec<NodeId>,
+    /// See `ServerDetails::failed_paths`.
+    pub failed_paths: Vec<(NodeId, u8)>,
     /// Its oldest request, if that has failed again and again for a long time.
     pub stuck: Option<String>,
 }

@@ -78,7 +78,7 @@ pub(crate) struct Roster {
     pub(crate) leases: Arc<LeaseServer>,
     pub(crate) peers: Arc<Peers>,
     /// Where other servers reach this one.
-    pub(crate) address: String,
+    pub(crate) address: tokio::sync::watch::Receiver<String>,
     pub(crate) refuse: Refuse,
 }
 
@@ -88,8 +88,10 @@ impl Roster {
         Process {
             node: self.peers.node,
             // The server may have got a key since its start.
-            address: protection
-                .map_or_else(|| self.address.clone(), |it| it.address(&self.address)),
+            address: protection.map_or_else(
+                || self.address.borrow().clone(),
+                |it| it.address(&self.address.borrow()),
+            ),
             renewals,
             state: State::Live,
         }

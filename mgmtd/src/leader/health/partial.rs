@@ -1,7 +1,9 @@
 //! The checks for parts that work only halfway, and for clients that wait (protocol GR7).
 
+use std::{cmp::Reverse, collections::BTreeMap};
+
 use common::text::{self, some_of};
-use types::{health::Kind, id::NodeId, job::Scope};
+use types::{access::paths, health::Kind, id::NodeId, job::Scope};
 
 use super::{Judge, micros, name};
 use crate::leader::lease::{Evidence, Part, Verdict};
@@ -32,7 +34,50 @@ impl Judge<'_> {
             .map_or_else(|| format!("node {id}"), name)
     }
 
+    /// Names each address that fails, with those who have tried it. The worst one is first.
+    fn failed_paths(&mut self) {
+        let servers = self
+            .facts
+            .details
+            .iter()
+            .filter(|(_, it)| !it.failed_paths.is_empty())
+            .map(|(id, it)| (self.name_of(*id), &it.failed_paths));
+        let clients = self
+            .facts
+            .waits
+            .iter()
+            .map(|(name, it)| (format!("the client `{name}`"), &it.failed_paths));
+        let mut callers = BTreeMap::<_, Vec<String>>::new();
+        for (caller, failed) in servers.chain(clients) {
+            for path in failed {
+                callers.entry(*path).or_default().push(caller.clone());
+            }
+        }
+        let mut callers = Vec::from_iter(callers);
+        callers.sort_by_key(|(_, callers)| Reverse(callers.len()));
+        let named: Vec<_> = callers
+            .into_iter()
+            .filter_map(|((id, index), callers)| {
+                let path = paths(self.cluster.routing.nodes.get(&id)?.addresses.first()?)
+                    .nth(index.into())?;
+                let others = match callers.len() - 1 {
+                    0 => String::new(),
+                    count => format!(" and {count} more"),
+                };
+                Some(format!("node {id} at {path} from {}{others}", callers[0]))
+            })
+            .collect();
+        if !named.is_empty() {
+            let text = format!(
+                "other addresses are used, because probes do not reach {}",
+                some_of(named.into_iter())
+            );
+            self.add(Kind::PathFailed, "links", text, NETWORK);
+        }
+    }
+
     pub(super) fn partial_failures(&mut self) {
+        self.failed_paths();
         let mut cuts = Vec::new();
         for (part, verdict) in &self.facts.verdicts.parts {
             match *part {

@@ -151,6 +151,7 @@ fn reports_of_servers_and_clients_become_checks() {
         assert_eq!(problems(&model), expected);
     }
     let waits = Waits {
+        failed_paths: vec![(NodeId(1), 200)],
         unreachable: vec![NodeId(3)],
         stuck: Some("a read".to_owned()),
     };

@@ -12,7 +12,7 @@ use std::{
 
 use common::env::Instant;
 use types::{
-    access::without_key,
+    access::paths,
     id::NodeId,
     node::{Node, NodeKind},
     routing::RoutingInfo,
@@ -92,7 +92,7 @@ pub(crate) fn usual_and_slow(mut times: Vec<u64>) -> (u64, u64) {
 /// Whether packets between them never leave their machine, while those to other machines could.
 fn share_a_machine(routing: &RoutingInfo, ends: [NodeId; 2]) -> bool {
     let [one, other] = ends.map(|id| {
-        let address = without_key(routing.nodes.get(&id)?.addresses.first()?);
+        let address = paths(routing.nodes.get(&id)?.addresses.first()?).next()?;
         let is_local = address
             .parse()
             .is_ok_and(|it: SocketAddr| it.ip().is_loopback());

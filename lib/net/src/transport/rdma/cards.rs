@@ -1,8 +1,8 @@
 //! The RDMA cards of this host, and which of their addresses a connection uses.
 //!
-//! The TCP connection decides first: its local address usually belongs to the right card. Among
-//! other addresses, the one that is most similar to that of the peer is probably in the same
-//! network. Then cards are preferred that are connected to the NUMA node of this thread.
+//! The TCP connection decides: only the card of its network interface is used, because the others
+//! may belong to GPUs (protocol LK2). If an operator has selected cards, others follow: first those
+//! whose address is most similar to that of the peer, then those of the NUMA node of this thread.
 
 use std::{
     cmp::Reverse,
@@ -298,9 +298,32 @@ impl Inner {
     ) -> Result<Vec<Candidate>, RdmaError> {
         let mut found = self.candidates(now)?;
         found.retain(|candidate| only.is_none_or(|only| only == protocol(candidate.gid.kind)));
+        let local = path.local.to_canonical();
+        let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+        let interface = interfaces.iter().find(|it| it.ip() == local);
+        // On InfiniBand, no GID has the address of the interface.
+        let has_interface = |card: &Card| {
+            interface.is_some_and(|it| {
+                std::path::Path::new(&format!(
+                    "/sys/class/infiniband/{}/device/net/{}",
+                    card.name, it.name
+                ))
+                .exists()
+            })
+        };
+        let is_on_path = |it: &Candidate| it.gid.ip() == local || has_interface(&it.card);
+        if !local.is_loopback() && env::var(SELECTION).unwrap_or_default().is_empty() {
+            found.retain(is_on_path);
+            if found.is_empty() {
+                let why = format!(
+                    "no card has the address {local}; advertise the network of the cards, or name them in {SELECTION}"
+                );
+                return Err(RdmaError::Card(why.into()));
+            }
+        }
         let node = current_numa_node();
-        found.sort_by_key(|Candidate { card, gid, .. }| {
-            let is_other = gid.ip() != path.local.to_canonical();
+        found.sort_by_cached_key(|candidate @ Candidate { card, gid, .. }| {
+            let is_other = (gid.ip() != local, !is_on_path(candidate));
             let common = common_bits(gid.address, peer);
             (
                 is_other,
