@@ -79,7 +79,7 @@ pub(crate) enum Noun {
     /// Server processes: list, drain, remove, replace, check before a stop.
     #[command(subcommand)]
     Node(NodeVerb),
-    /// Mounts and other clients: list.
+    /// Mounts and other clients: list, evict.
     #[command(subcommand)]
     Client(ClientVerb),
     /// Show what has happened in the cluster, with dates.
@@ -144,6 +144,9 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
     let (file, json) = (&args.cluster, args.json);
     match &args.noun {
         Noun::Node(verb) => node::run(&cluster()?, verb, json).await,
+        Noun::Client(ClientVerb::Evict { id, accept_loss }) => {
+            lists::evict(&cluster()?, *id, *accept_loss, json).await
+        }
         Noun::Client(ClientVerb::List) => lists::clients(&cluster()?, json).await,
         Noun::Events(events) => lists::events(env, &cluster()?, *events, json).await,
         Noun::Check(check) => check::run(&cluster()?, check, json).await,

@@ -181,6 +181,10 @@ pub(crate) struct UmountArgs {
     /// LOSS: this does not wait for data, and reports no errors.
     #[arg(long)]
     pub(crate) lazy: bool,
+    /// End the mount within 10 s, also in an outage. All calls that wait fail. DATA LOSS: what cannot be
+    /// sent within 5 s is given up, and these files are listed.
+    #[arg(long, short, conflicts_with = "lazy")]
+    pub(crate) force: bool,
 }
 
 #[derive(Debug, ClapArgs)]

@@ -165,9 +165,14 @@ pub(crate) async fn umount(env: &Env, args: &UmountArgs) -> anyhow::Result<()> {
         ),
         Some(entry) => entry,
     };
-    let lazy = args.lazy;
+    let UmountArgs { lazy, force, .. } = *args;
     env.blocking(move || {
-        if lazy {
+        if force {
+            let waiter = Waiter::force(&mounted);
+            fuse::unmount_by_force(&point, &mounted.device)?;
+            waiters::check(waiter.and_then(|mut it| it.answer()))
+                .with_context(|| format!("{} is unmounted", point.display()))
+        } else if lazy {
             Ok(fuse::unmount_lazy(&point)?)
         } else {
             unmount_and_wait(&mounted)
@@ -188,7 +193,7 @@ fn unmount_and_wait(mounted: &MountEntry) -> anyhow::Result<()> {
         ensure!(
             waiting.is_empty(),
             "{point} stays mounted, because these files are not written yet; see `penstock status` and try again, or give \
-             them up with --lazy:{}",
+             them up with --force:{}",
             waiters::list(&waiting)
         );
     }

@@ -45,10 +45,16 @@ fn of_umount(args: &[OsString], is_penstock: impl Fn(&Path) -> bool) -> Call {
     // With these flags the caller does not want to wait, or means another mount namespace.
     let waits = !args
         .iter()
-        .any(|arg| ["-l", "-f", "-N"].iter().any(|flag| arg == *flag));
+        .any(|arg| ["-l", "-N"].iter().any(|flag| arg == *flag));
     match args.first() {
         Some(dir) if waits && is_penstock(Path::new(dir)) => {
-            Call::Own(vec!["penstock".into(), "umount".into(), dir.clone()])
+            let force = args.iter().find(|arg| *arg == "-f").cloned();
+            Call::Own(
+                ["penstock".into(), "umount".into(), dir.clone()]
+                    .into_iter()
+                    .chain(force)
+                    .collect(),
+            )
         }
         // With these flags, umount(8) calls no helper, and does not resolve the path again.
         _ => Call::Umount([&["-i".into(), "-c".into()], args].concat()),
@@ -115,6 +121,10 @@ mod tests {
     fn umount_8_gets_back_what_is_not_ours_or_must_not_wait() {
         let call = |line| of_umount(&words(line), |dir| dir == Path::new("/ours"));
         assert_eq!(call("/ours -n"), Call::Own(words("penstock umount /ours")));
+        assert_eq!(
+            call("/ours -f"),
+            Call::Own(words("penstock umount /ours -f"))
+        );
         assert_eq!(call("/ours -l"), Call::Umount(words("-i -c /ours -l")));
         assert_eq!(call("/sshfs -v"), Call::Umount(words("-i -c /sshfs -v")));
     }

@@ -315,9 +315,13 @@ impl Renewals {
     async fn renew(&self, session: &ClientSession, deadline: Instant) -> Result<(), Status> {
         let (sent, clock) = (self.env.now_with_suspends(), monotonic_ns());
         let renewed = self.mgmtd.call::<ExtendClientSession>(session, deadline);
-        self.meta.granted().set_grant(renewed.await?);
+        self.meta
+            .granted()
+            .set_grant(renewed.await.inspect_err(|it| self.meta.note_failure(it))?);
         self.mgmtd.session().renewed(sent);
-        let losses = self.mgmtd.session().losses(self.env.now_with_suspends());
+        let Some(losses) = self.mgmtd.session().to_keep() else {
+            return Ok(());
+        };
         for (counter, value) in [
             (Counter::SessionLosses, losses),
             (Counter::SessionRenewed, clock),
@@ -370,6 +374,10 @@ impl Worker for SessionRenewal {
                 } else {
                     rest
                 })
+            }
+            Err(status) if status.code == StatusCode::Evicted => {
+                tracing::error!(%status, "all operations fail from now on");
+                Next::Done
             }
             Err(status) => {
                 self.failures += 1;

@@ -7,6 +7,7 @@
 
 mod client;
 mod data_sets;
+mod eviction;
 mod filesets;
 mod granted;
 mod key_watch;
@@ -16,6 +17,7 @@ mod meta;
 mod metrics;
 mod origin;
 mod request_ids;
+mod requester;
 mod storage;
 mod stripe;
 mod tree;
@@ -34,6 +36,7 @@ pub use crate::{
     limits::set_limits,
     meta::MetaClient,
     origin::{Appended, Origin, Origins, unique_id},
+    requester::{Departure, Departures, Requester},
     storage::{
         AppendRecord, BegunUpdate, Found, Layers, RangeRead, RangeWritten, ReadRange, Reads,
         ReplicaChoice, StorageClient, StorageOptions, WriteRange, Writes, is_outdated, join,

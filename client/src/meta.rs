@@ -5,26 +5,35 @@
 
 mod servers;
 
-use std::{borrow::Cow, pin::pin, sync::Arc};
+use std::{
+    borrow::Cow,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use common::{
     env::{Env, Instant, Mistake},
     trace,
 };
-use discovery::{OPERATION_LIMIT, Retries, RoutingCache, is_silence};
+use discovery::{OPERATION_LIMIT, Retries, RoutingCache, is_outage, is_silence};
 use futures::future::BoxFuture;
 use handover::Handover;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
     capability::{Capability, Right},
     envelope::{ReplyLease, RequestFields},
-    id::{ClientId, InodeId},
+    id::{ClientId, InodeId, LockOwner, RequestId},
     rpc::{
         Caller, Rpc,
         meta::{
             CapabilityRequest, Follow, FollowReply, FollowRequest, GetCapability,
-            GetLayerCapability, LayerCapabilityRequest,
+            GetLayerCapability, LayerCapabilityRequest, LockChange, SetLock, SetLockRequest,
+            ShareLayers,
         },
         storage::UpdateChunks,
     },
@@ -36,7 +45,8 @@ use self::servers::{Chosen, Following, Servers};
 use crate::{
     granted::Granted,
     leases::{MetaLeases, Reply},
-    origin::{Origin, Origins, What},
+    origin::{CHANGES, Origin, Origins, What},
+    requester::Requester,
 };
 
 /// What a request sends.
@@ -79,6 +89,7 @@ struct Shared {
     origins: Origins,
     granted: Granted,
     servers: Servers,
+    is_evicted: AtomicBool,
 }
 
 impl MetaClient {
@@ -104,6 +115,7 @@ impl MetaClient {
             client,
             origins,
             granted: Granted::default(),
+            is_evicted: AtomicBool::new(false),
             servers: Servers::new(env, client, handover),
         };
         Self {
@@ -116,6 +128,27 @@ impl MetaClient {
     /// The operations of this client that the next process may have to repeat.
     pub fn origins(&self) -> &Origins {
         &self.shared.origins
+    }
+
+    pub(crate) fn client(&self) -> ClientId {
+        self.shared.client
+    }
+
+    pub(crate) fn note_failure(&self, status: &Status) {
+        if status.code == StatusCode::Evicted {
+            self.shared.is_evicted.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Checks that no server has said that this client is evicted (protocol FA4).
+    ///
+    /// # Errors
+    /// `Evicted`
+    pub fn check_admitted(&self) -> Result<(), Status> {
+        if self.shared.is_evicted.load(Ordering::Relaxed) {
+            return Err(Status::evicted());
+        }
+        Ok(())
     }
 
     /// The grant of this client.
@@ -329,7 +362,12 @@ impl MetaClient {
         let (shared, request) = (&*self.shared, body.encoded(0));
         let origin = self.origin.as_ref();
         let what = What::new(request.method, &request.body);
-        let mut is_repeated = origin.is_some_and(|origin| origin.repeats(what));
+        while !matches!(body, Body::Follow(_))
+            && let Some(id) = shared.origins.orphan()
+        {
+            Box::pin(self.cancel_orphan(id, deadline)).await?;
+        }
+        let age = origin.and_then(|origin| origin.age_of(what));
         let kept = origin.and_then(|origin| origin.id_of(what, &shared.origins));
         // Its channel is used for no other request meanwhile.
         let (id, _lease) = match kept {
@@ -339,7 +377,7 @@ impl MetaClient {
                 (lease.id, Some(lease))
             }
         };
-        let mut caller = Caller {
+        let caller = Caller {
             client: shared.client,
             request: id,
             identity: identity.clone(),
@@ -350,11 +388,67 @@ impl MetaClient {
                 ..RequestFields::default()
             },
         };
+        self.repeat(caller, body, age, deadline).await
+    }
+
+    /// Any change will do for this, because the server looks only at the id.
+    async fn cancel_orphan(&self, id: RequestId, deadline: Instant) -> Result<(), Status> {
+        let request = EncodedRequest::of::<SetLock>(&SetLockRequest {
+            inode: self.granted().top(),
+            owner: LockOwner(0),
+            change: LockChange::Unlock(0, 0),
+            is_last_attempt: false,
+        });
+        let mut caller = Caller {
+            client: self.client(),
+            request: id,
+            ..self.shared.endpoint.own_caller()
+        };
+        caller.fields.is_cancelled = true;
+        match self
+            .repeat(
+                caller,
+                Body::Encoded(&request),
+                Some(Duration::ZERO),
+                deadline,
+            )
+            .await
+        {
+            Err(status) if is_outage(status.code) => return Err(status),
+            _ => self.shared.origins.end_orphan(id),
+        }
+        Ok(())
+    }
+
+    /// Sends a request until it is answered. `age` is that of an attempt of the previous process.
+    async fn repeat(
+        &self,
+        mut caller: Caller,
+        body: Body<'_>,
+        age: Option<Duration>,
+        deadline: Instant,
+    ) -> Result<Bytes, Status> {
+        let (shared, request) = (&*self.shared, body.encoded(0));
         let mut retries = Retries::new(&shared.env, &shared.routing, request.name, deadline);
         let (mut about, follows) = (self.about, matches!(body, Body::Follow(_)));
+        let is_change = CHANGES.contains(&request.method) || request.method == ShareLayers::METHOD;
+        // The first attempt that may have run, on a clock that counts suspends.
+        let mut first = age.map(|_| shared.env.wall().0);
+        caller.fields.is_repeated = age.is_some();
         loop {
-            caller.fields.is_repeated = std::mem::replace(&mut is_repeated, true);
-            let map = shared.routing.current();
+            if Requester::has_left() {
+                if first.is_none() || !is_change {
+                    return Err(Status::new(
+                        StatusCode::DeadlineExceeded,
+                        Status::abandoned().message,
+                    ));
+                }
+                caller.fields.is_cancelled = true;
+            }
+            let (map, now) = (shared.routing.current(), shared.env.wall().0);
+            let age = age.unwrap_or_default()
+                + Duration::from_nanos(now.saturating_sub(first.unwrap_or(now)));
+            caller.fields.age_s = u32::try_from(age.as_secs()).unwrap_or(u32::MAX);
             let chosen = shared.servers.choose(&map, about.take());
             let result = match &chosen {
                 Some(chosen) => {
@@ -366,8 +460,14 @@ impl MetaClient {
                 None => Err(Status::new(
                     StatusCode::Unreachable,
                     "no metadata server has registered",
-                )),
+                )
+                .with_detail(Detail::NotSent)),
             };
+            caller.fields.is_repeated = true;
+            if let Err(status) = &result {
+                self.note_failure(status);
+                first = first.or((status.detail != Detail::NotSent).then_some(now));
+            }
             let failure = result.as_ref().err().map(|status| status.code);
             let failure = failure.filter(|code| is_silence(*code) || *code == StatusCode::NotReady);
             if let Some(chosen) = &chosen {
@@ -385,6 +485,7 @@ impl MetaClient {
                 }
                 Err(status) => retries.wait(status, map.version).await?,
             }
+            self.check_admitted().map_err(Status::unknown)?;
         }
     }
 }

@@ -11,10 +11,11 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use common::sync::Mutex;
-use handover::{Found, Handover, HandoverRecord, Kind};
+use handover::{Found, Handover, HandoverRecord, Kind, monotonic_ns};
 use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
@@ -30,7 +31,7 @@ use crate::{
 
 /// The requests whose repetition under another id would change something or fail. At most one
 /// request of each method is under way in an operation.
-const CHANGES: [u16; 13] = [
+pub(crate) const CHANGES: [u16; 13] = [
     meta::SetAttr::METHOD,
     meta::Create::METHOD,
     meta::Mkdir::METHOD,
@@ -53,6 +54,8 @@ struct Change {
     origin: u64,
     what: What,
     id: RequestId,
+    /// When it was first sent, on the clock that all processes of the host share.
+    sent_ns: u64,
 }
 
 /// Which of its requests it is. Several requests for locks belong to one operation, so their
@@ -87,6 +90,8 @@ pub struct Origins {
     appended: Mutex<BTreeMap<u64, Appended>>,
     /// The operations that are repeated.
     repeated: Mutex<BTreeSet<u64>>,
+    /// What it has sent for the others. Their programs may have been killed before the answer.
+    orphans: Mutex<Vec<Found<Change>>>,
 }
 
 /// How many bytes of an operation that appends to a file are in the file, or in a buffer that the
@@ -141,6 +146,7 @@ impl Origins {
             earlier: Mutex::new(earlier),
             appended: Mutex::new(appended.collect()),
             repeated: Mutex::default(),
+            orphans: Mutex::default(),
         }
     }
 
@@ -150,9 +156,7 @@ impl Origins {
         earlier.retain(|number, sent| {
             let is_repeated = repeated.contains(number);
             if !is_repeated {
-                // Their channels can be used again.
-                sent.drain(..)
-                    .for_each(|sent| drop(self.ids.again(sent.content.id)));
+                self.orphans.lock().append(sent);
             }
             is_repeated
         });
@@ -176,6 +180,23 @@ impl Origins {
         }
     }
 
+    /// A change of the previous process that has to be cancelled before all else (protocol HM6).
+    pub(crate) fn orphan(&self) -> Option<RequestId> {
+        self.orphans.lock().last().map(|it| it.content.id)
+    }
+
+    /// It has run or never will, so its channel can be used again.
+    pub(crate) fn end_orphan(&self, id: RequestId) {
+        if self
+            .orphans
+            .lock()
+            .pop_if(|it| it.content.id == id)
+            .is_some()
+        {
+            drop(self.ids.again(id));
+        }
+    }
+
     /// The id of a request that belongs to no such operation.
     pub(crate) fn take_id(&self) -> Result<RequestSlot, Status> {
         self.ids.take()
@@ -190,6 +211,7 @@ impl Origins {
         let earlier = self.earlier.lock().remove(&number);
         let sent = earlier.into_iter().flatten().map(|found| Sent {
             what: found.content.what,
+            sent_ns: found.content.sent_ns,
             is_repeated: false,
             _kept: found.kept,
             lease: self.ids.again(found.content.id),
@@ -226,6 +248,7 @@ pub struct Origin {
 #[derive(Debug)]
 struct Sent {
     what: What,
+    sent_ns: u64,
     /// This process has sent it.
     is_repeated: bool,
     _kept: HandoverRecord,
@@ -253,12 +276,15 @@ impl Origin {
         unique_id(self.client, (self.number << 8) | (chosen & 0xff))
     }
 
-    /// Whether the previous process has sent this request, and this one has not.
-    pub(crate) fn repeats(&self, what: What) -> bool {
-        self.sent
-            .lock()
+    /// How long ago the previous process has sent this request, if this one has not.
+    pub(crate) fn age_of(&self, what: What) -> Option<Duration> {
+        let sent = self.sent.lock();
+        let earlier = sent
             .iter()
-            .any(|sent| sent.what == what && !sent.is_repeated)
+            .find(|sent| sent.what == what && !sent.is_repeated)?;
+        Some(Duration::from_nanos(
+            monotonic_ns().saturating_sub(earlier.sent_ns),
+        ))
     }
 
     /// The id of a request that is about to be sent. The first repetition of a change has the id
@@ -284,12 +310,14 @@ impl Origin {
             origin: self.number,
             what,
             id,
+            sent_ns: monotonic_ns(),
         };
         let kept = self.handover.keep(Kind::Change, &change);
         // The result of the one before is known.
         sent.retain(|sent| sent.what.method != what.method);
         sent.push(Sent {
             what,
+            sent_ns: change.sent_ns,
             is_repeated: true,
             _kept: kept,
             lease,

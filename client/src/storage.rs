@@ -24,6 +24,7 @@ mod write;
 mod write_request;
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -46,12 +47,14 @@ use types::{
     routing::RoutingInfo,
     rpc::Caller,
     status::Status,
+    timeouts::is_unlimited,
     user::Identity,
 };
 
 use self::window::Windows;
 use crate::{
     meta::MetaClient,
+    requester::Requester,
     storage::{
         channel::ChannelPool, hedge::Hedging, read::Reader, target_choice::TargetChoice,
         write_request::UpdateEntry,
@@ -68,6 +71,9 @@ pub use self::{
 
 /// Requests of one operation that are under way at a time: enough to use every chain of a stripe.
 const PARTS_MAX: usize = 16;
+
+/// Longer than any pause between two attempts of an update.
+const REFUSAL_KEPT: Duration = Duration::from_secs(15);
 
 /// Time limits, and how replicas are chosen. Only tests need anything but the defaults.
 #[derive(Clone, Debug)]
@@ -130,6 +136,10 @@ struct Shared {
     updates: Mutex<Gather<UpdateEntry>>,
     read_windows: Windows,
     write_windows: Windows,
+    /// The user of this process.
+    user: u32,
+    /// When an update of each file has last failed for another reason than an outage.
+    refusals: Mutex<BTreeMap<InodeId, Instant>>,
     /// One permit for each stripe that is being coded.
     encoding: Semaphore,
     /// For the reads of each I/O thread, with a state machine and connections of its own
@@ -161,6 +171,8 @@ impl StorageClient {
             updates: Mutex::default(),
             read_windows: Windows::new(env),
             write_windows: Windows::new(env),
+            user: rustix::process::geteuid().as_raw(),
+            refusals: Mutex::default(),
             encoding: Semaphore::new(encode::STRIPES_MAX),
             readers: PerThread::default(),
             options,
@@ -179,6 +191,15 @@ impl StorageClient {
             shared: self.shared.clone(),
             until: Some(deadline),
         }
+    }
+
+    /// Whether updates of a file fail for another reason than an outage, such as damage or space.
+    pub fn is_refused(&self, file: InodeId) -> bool {
+        self.shared
+            .refusals
+            .lock()
+            .get(&file)
+            .is_some_and(|at| self.shared.env.now() < *at + REFUSAL_KEPT)
     }
 
     /// What reads use that begin on this thread. It must make no updates, because the numbers of
@@ -211,9 +232,48 @@ impl StorageClient {
 }
 
 impl Shared {
+    fn user(&self) -> u32 {
+        Requester::user().unwrap_or(self.user)
+    }
+
+    /// A storage node uses the user only to share its disks.
+    fn caller_for(&self, uid: u32) -> Caller {
+        let mut caller = self.caller();
+        caller.identity.uid = uid;
+        caller
+    }
+
+    fn check_admitted(&self) -> Result<(), Status> {
+        self.options
+            .capabilities
+            .as_ref()
+            .map_or(Ok(()), MetaClient::check_admitted)
+    }
+
+    /// The end of a wait for a bucket or for space, which also a hard mount limits (protocol HM2).
+    fn limited(&self, deadline: Instant) -> Instant {
+        let now = self.env.now();
+        if is_unlimited(deadline.saturating_duration_since(now)) {
+            now + OPERATION_LIMIT
+        } else {
+            deadline
+        }
+    }
+
+    fn note_refusal(&self, file: InodeId) {
+        let (mut refusals, now) = (self.refusals.lock(), self.env.now());
+        refusals.retain(|_, at| now < *at + REFUSAL_KEPT);
+        refusals.insert(file, now);
+    }
+
     fn caller(&self) -> Caller {
         Caller {
-            client: self.client,
+            // That of the session, by which it can be evicted.
+            client: self
+                .options
+                .capabilities
+                .as_ref()
+                .map_or(self.client, MetaClient::client),
             request: RequestId(self.next_request.fetch_add(1, Ordering::Relaxed)),
             identity: Identity::root(),
             grant: None,

@@ -24,24 +24,24 @@ use std::{
     time::Duration,
 };
 
-use client::{Origin, Since};
+use client::{Departures, Origin, Requester, Since};
 use common::{
     env::Env,
     trace::{self, Subject, Work},
 };
 use discovery::OPERATION_LIMIT;
 use files::{BegunOperation, FileSystem, HandleId, Needs, Tenant, WriteOptions};
-use fuse_session::{Entry, Header, Limits, Message, Offer, Reply};
-use tokio::runtime::Handle;
+use fuse_session::{Effect, Entry, Header, Limits, Message, Offer, Operation, Reply, Request};
+use tokio::{runtime::Handle, sync::Notify};
 use types::{
     dentry::Name,
     id::InodeId,
     inode::Inode,
-    status::{Status, StatusCode},
+    status::Status,
+    timeouts::NO_LIMIT,
     user::{Groups, Identity},
 };
 
-pub(crate) use self::capabilities::{REQUEST_BYTES, checker, unknown};
 use self::{deferred::DeferredErrors, filesets::PassedChecks};
 use crate::{
     attr,
@@ -52,6 +52,8 @@ use crate::{
     metrics,
     options::{Checker, LockScope, MountOptions},
 };
+
+pub(crate) use self::capabilities::{REQUEST_BYTES, checker, unknown};
 
 /// What a reply with attributes answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,13 +133,17 @@ struct Watched {
     request: trace::Request,
     begun: BegunOperation,
     origin: Option<Arc<Origin>>,
+    requester: Requester,
 }
 
 impl Watched {
     /// The work is borrowed from its task, so this is compiled once and still allocates nothing.
     async fn run(self, work: Work<'_, ()>) {
         let operation = self.request.operation;
-        let limited = pin!(FileSystem::on_behalf_of(self.origin, self.begun.run(work)));
+        let limited = pin!(
+            self.requester
+                .run(FileSystem::on_behalf_of(self.origin, self.begun.run(work)))
+        );
         let traced = pin!(trace::watch(&self.env, self.request, limited));
         measured(self.env.clone(), operation, traced).await;
     }
@@ -154,6 +160,9 @@ pub(crate) struct Adapter {
     deferred: Arc<DeferredErrors>,
     background_max: u16,
     locks: LockScope,
+    departures: Arc<Departures>,
+    /// Notified by each request.
+    requested: Notify,
 }
 
 impl Adapter {
@@ -168,28 +177,52 @@ impl Adapter {
             checks: PassedChecks::default(),
             background_max: options.background_max,
             locks: options.locks,
+            departures: Arc::default(),
+            requested: Notify::new(),
         })
     }
 
-    /// Handles a request when its file was taken over from the previous process. If that takes too
-    /// long, the program gets an error, unless data or an open file would be lost (`is_patient`).
+    /// Without a limit, a program that the mount cannot see could never be killed.
+    fn time_limit(&self, is_hidden: bool) -> Duration {
+        let limit = self.core.files.time_limit();
+        if is_hidden && limit == NO_LIMIT {
+            OPERATION_LIMIT
+        } else {
+            limit
+        }
+    }
+
+    fn requester(&self, header: Header) -> Requester {
+        Requester {
+            user: Some(header.uid),
+            is_buffered: header.effect == Effect::Background,
+            program: Some((self.departures.clone(), header.number)),
+        }
+    }
+
+    /// Handles a request when its file is ready. If its program leaves before, it is dropped, unless it
+    /// has locks to release.
     fn postpone(
         &self,
+        request: &Request<'_>,
         message: &[u8],
-        is_patient: bool,
         pending: Option<PendingWrite>,
         reply: Reply,
         resumed: impl Future<Output = ()> + Send + 'static,
     ) {
         let (own, message, env) = (self.own.clone(), message.to_vec(), self.core.env().clone());
+        let requester = match request.operation {
+            Operation::Flush { .. } => Requester::default(),
+            _ => self.requester(request.header),
+        };
         let _context = self.runtime.enter();
         let task = async move {
-            if is_patient {
-                resumed.await;
-            } else if env.timeout(OPERATION_LIMIT, resumed).await.is_err() {
-                let message = "what the previous process of the mount has written to this file waits for its chains";
-                let status = Status::new(StatusCode::DeadlineExceeded, message);
-                return reply.error(errno::of("postponed", &status));
+            if requester
+                .run(Requester::unless_left(pin!(resumed)))
+                .await
+                .is_none()
+            {
+                return;
             }
             // On a thread of its own, as usual, because writes may wait for memory.
             let handled = env.blocking(move || {
@@ -269,7 +302,7 @@ impl Adapter {
         F: Future<Output = ()> + Send + 'static,
     {
         let user = self.tenant(header);
-        self.start(origin, operation, move |core| async move {
+        self.start(origin, header, operation, move |core| async move {
             let waiting = trace::step("limit of requests", Subject::None);
             // If this fails, the time limit of the operation has passed, and its first step returns
             // the error.
@@ -280,13 +313,30 @@ impl Adapter {
     }
 
     /// Runs an operation at once, because it takes a permit by itself.
-    fn start<F, W>(&self, origin: Option<Arc<Origin>>, operation: &'static str, work: W)
-    where
+    fn start<F, W>(
+        &self,
+        origin: Option<Arc<Origin>>,
+        header: Header,
+        operation: &'static str,
+        work: W,
+    ) where
         W: FnOnce(Arc<Core>) -> F,
         F: Future<Output = ()> + Send + 'static,
     {
         let work = work(self.core.clone());
-        self.start_limited(operation, self.core.files.begin_operation(), origin, work);
+        let limit = match header.effect {
+            // Commands keep their limits.
+            Effect::Nothing => self.time_limit(header.thread == 0 || operation == "ioctl"),
+            // `watch` answers in time, and the change is cancelled then.
+            _ => NO_LIMIT,
+        };
+        self.start_limited(
+            header,
+            operation,
+            self.core.files.begin_within(limit),
+            origin,
+            work,
+        );
     }
 
     /// Writes what programs have changed in mapped pages.
@@ -294,7 +344,7 @@ impl Adapter {
     /// The kernel may wait for this in the middle of any other request, also of one that has a
     /// permit. So it needs neither permit nor memory. The kernel limits how much of it is under
     /// way.
-    fn write_back(&self, file: Descriptor, offset: u64, data: &[u8], reply: Reply) {
+    fn write_back(&self, header: Header, file: Descriptor, offset: u64, data: &[u8], reply: Reply) {
         let (core, length) = (self.core.clone(), data.len());
         // Copied, because the bytes belong to the thread that read the request.
         let data = core.files.buffers().copy_from(data);
@@ -304,12 +354,19 @@ impl Adapter {
                 Err(status) => reply.error(errno::of("write", &status)),
             }
         };
-        self.start_limited("write", self.core.files.begin_write_back(), None, work);
+        self.start_limited(
+            header,
+            "write",
+            self.core.files.begin_write_back(),
+            None,
+            work,
+        );
     }
 
     /// Starts the task of an operation.
     fn start_limited(
         &self,
+        header: Header,
         operation: &'static str,
         begun: Option<BegunOperation>,
         origin: Option<Arc<Origin>>,
@@ -324,6 +381,7 @@ impl Adapter {
                 request: trace::Request::new(env, operation),
                 begun,
                 origin,
+                requester: self.requester(header),
             };
             let task = async move { watched.run(pin!(work)).await };
             let _context = self.runtime.enter();

@@ -33,10 +33,10 @@ use types::{
     lock::FileLock,
     rpc::meta::StatFsReply,
     status::{Status, StatusCode},
+    timeouts::NO_LIMIT,
     user::Identity,
 };
 
-pub(crate) use self::failed_lookups::FailedLookup;
 use self::{
     last_known::{Known, LastKnown},
     replaced::Repeating,
@@ -49,6 +49,8 @@ use crate::{
     options::{Checker, CloseWait, MountOptions},
     top::Top,
 };
+
+pub(crate) use self::failed_lookups::FailedLookup;
 
 /// The default for large hosts. Each thread has a connection to each storage node.
 const RING_THREADS_MAX: usize = 8;
@@ -96,6 +98,7 @@ impl Core {
         let known = Cache::new(&client.leases);
         let cache = Arc::new(KernelCache::new(&client.env, &known, &client.handover, top));
         let files = FileSystem::below(cache.clone(), known, client, options.requests_max);
+        files.set_time_limit(options.soft.unwrap_or(NO_LIMIT));
         files.limit_read_ahead((options.prefetch_mib as usize) << 20);
         if options.close == CloseWait::Always || options.is_synchronous {
             files.sync_on_close();

@@ -32,5 +32,5 @@ pub use crate::{
     mount::Mount,
     mount_error::MountError,
     options::{Checker, LockScope, MountOptions, OptionError},
-    unmount::{unmount, unmount_lazy},
+    unmount::{unmount, unmount_by_force, unmount_lazy},
 };

@@ -46,6 +46,9 @@ const DETACHED_LIMIT: Duration = Duration::from_secs(5);
 /// How long a process may take to answer that it still serves a mount at the same directory.
 const DEAD_LIMIT: Duration = Duration::from_secs(5);
 
+/// How long a mount still sends data after it was ended by force (protocol HM8).
+const FORCED_LIMIT: Duration = Duration::from_secs(5);
+
 /// What the next process has to know of the mount.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct MountRecord {
@@ -71,6 +74,8 @@ pub struct Mount {
     device: Option<String>,
     /// Set once the kernel has closed the connection: success, or why it failed.
     ended: Ended,
+    /// Triggered when the mount is ended by force.
+    forced: Shutdown,
     /// Ends the task that keeps the leases.
     leases: Mutex<Option<(Shutdown, Task<()>)>>,
     /// The result of `finish`. Locked while it runs.
@@ -223,6 +228,7 @@ impl Mount {
             ended,
             leases: Mutex::new(Some((leases, follows))),
             finished: tokio::sync::Mutex::new(None),
+            forced: Shutdown::new(),
         }
     }
 
@@ -246,6 +252,11 @@ impl Mount {
     /// Where it is mounted.
     pub fn point(&self) -> &Path {
         &self.point
+    }
+
+    /// Lets the end of this mount take only a few seconds. **What is not sent by then is lost.**
+    pub fn force(&self) {
+        self.forced.trigger();
     }
 
     /// Waits until the kernel has closed the connection. Data may still be on its way to the
@@ -311,19 +322,31 @@ impl Mount {
     async fn finish(&self) -> Vec<Unwritten> {
         let mut finished = self.finished.lock().await;
         if finished.is_none() {
-            if let Some(rings) = &self.core.rings {
-                rings.end().await;
-            }
-            *finished = Some(self.core.files.disconnect().await);
-            // Last, because data that programs have written may be sent only while a server says
-            // that it is not too old (protocol LE12).
-            let leases = self.leases.lock().take();
-            if let Some((end, follows)) = leases {
-                end.trigger();
-                let _panicked = follows.join().await.is_none();
-            }
+            let forced = async {
+                self.forced.signal().wait().await;
+                self.core.env().sleep(FORCED_LIMIT).await;
+            };
+            *finished = Some(tokio::select! {
+                unwritten = self.disconnect() => unwritten,
+                () = forced => self.core.files.abort().await,
+            });
         }
         finished.clone().unwrap_or_default()
+    }
+
+    async fn disconnect(&self) -> Vec<Unwritten> {
+        if let Some(rings) = &self.core.rings {
+            rings.end().await;
+        }
+        let unwritten = self.core.files.disconnect().await;
+        // Last, because data that programs have written may be sent only while a server says that it is
+        // not too old (protocol LE12).
+        let leases = self.leases.lock().take();
+        if let Some((end, follows)) = leases {
+            end.trigger();
+            let _panicked = follows.join().await.is_none();
+        }
+        unwritten
     }
 }
 
@@ -359,6 +382,17 @@ fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Resul
             }
         })?;
     }
+    let (session, adapter, mut end) = (session.clone(), adapter.clone(), ended.clone());
+    drop(env.spawn("waiters", async move {
+        tokio::select! {
+            () = adapter.watch(&session) => {}
+            _ = end.wait_for(Option::is_some) => {}
+        }
+        // The connection was aborted, so their programs have got errors.
+        for waiter in session.waiters() {
+            adapter.abandon(waiter, libc::EIO);
+        }
+    }));
     Ok(ended)
 }
 

@@ -1,6 +1,6 @@
 //! Mount options, as `-o a,b=c` gives them.
 
-use std::{fmt::Write as _, str::FromStr};
+use std::{fmt::Write as _, str::FromStr, time::Duration};
 
 use types::grant::Grant;
 
@@ -43,6 +43,8 @@ pub struct MountOptions {
     pub poll_us: i32,
     /// The most threads for rings that read; 0 chooses by the number of processors.
     pub ring_threads: u32,
+    /// After this time, an operation fails with EIO. `None`: it waits through any outage.
+    pub soft: Option<Duration>,
 }
 
 /// What checks the permissions of programs before the metadata server does (protocol F5).
@@ -93,6 +95,7 @@ impl Default for MountOptions {
             prefetch_mib: 128,
             poll_us: -1,
             ring_threads: 0,
+            soft: None,
         }
     }
 }
@@ -124,7 +127,7 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 28] = [
+const OPTIONS: [(&str, Option<&str>, &str); 30] = [
     ("ro", None, "read-only (default with a read-only key)"),
     ("rw", None, "files can be changed, if the key allows it"),
     (
@@ -192,6 +195,16 @@ const OPTIONS: [(&str, Option<&str>, &str); 28] = [
         "no effect: each change of names is durable when it returns",
     ),
     ("async", None, "the opposite of `sync` (default)"),
+    (
+        "hard",
+        None,
+        "programs wait through an outage of any length, and can be killed meanwhile (default)",
+    ),
+    (
+        "soft",
+        Some("seconds, 1 to 86400"),
+        "an operation fails with EIO after this time; a write that has failed may have run",
+    ),
     (
         "cache",
         Some("0 or 1"),
@@ -320,6 +333,7 @@ impl MountOptions {
             "sync_on_close" => self.close = CloseWait::Always,
             "sync" => self.is_synchronous = true,
             "dirsync" => {}
+            "hard" => self.soft = None,
             "async" => self.is_synchronous = false,
             _ => {}
         }
@@ -333,6 +347,13 @@ impl MountOptions {
             "background" => self.background_max = u16::try_from(number).ok().filter(|n| *n > 0)?,
             "requests" => self.requests_max = usize::try_from(number).ok().filter(|n| *n > 0)?,
             "readahead" => self.readahead_kib = number,
+            "soft" => {
+                self.soft = Some(
+                    (1..=86_400)
+                        .contains(&number)
+                        .then(|| Duration::from_secs(number.into()))?,
+                )
+            }
             "prefetch" => self.prefetch_mib = number,
             "ring_threads" => self.ring_threads = number,
             "poll_us" => self.poll_us = i32::try_from(number).ok()?,

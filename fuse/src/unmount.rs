@@ -2,6 +2,8 @@
 
 use std::{io, path::Path};
 
+use rustix::mount::UnmountFlags;
+
 use crate::mount_error::MountError;
 
 /// Unmounts the directory at `point`, from any process.
@@ -19,6 +21,27 @@ pub fn unmount(point: &Path) -> Result<(), MountError> {
 /// When the system refuses.
 pub fn unmount_lazy(point: &Path) -> Result<(), MountError> {
     fuse_session::unmount(point, true).map_err(|error| refused(point, &error))
+}
+
+/// Makes all calls fail that wait for the mount with this `major:minor`, and releases its directory.
+///
+/// # Errors
+/// When the system refuses.
+pub fn unmount_by_force(point: &Path, device: &str) -> Result<(), MountError> {
+    let flags = UnmountFlags::NOFOLLOW | UnmountFlags::FORCE | UnmountFlags::DETACH;
+    if rustix::mount::unmount(point, flags).is_ok() {
+        return Ok(());
+    }
+    // Only root may do that, but this file belongs to the user who has mounted.
+    let file = format!(
+        "/sys/fs/fuse/connections/{}/abort",
+        device.trim_start_matches("0:")
+    );
+    std::fs::write(&file, "1").map_err(|error| MountError::Unmount {
+        point: point.to_owned(),
+        reason: format!("cannot write {file}: {error}; run this as root"),
+    })?;
+    unmount_lazy(point)
 }
 
 fn refused(point: &Path, error: &io::Error) -> MountError {

@@ -27,6 +27,7 @@ use std::sync::{
 };
 
 use async_trait::async_trait;
+use common::env::Mistake;
 use kv::Transaction;
 use types::{
     dentry::Name,
@@ -194,6 +195,9 @@ async fn prepare(
     {
         ctx.replayed.store(true, Ordering::Relaxed);
         return Ok(Some(response));
+    }
+    if recorded_as.is_some() && !ctx.env.makes_mistake(Mistake::RunOldRequest) {
+        store::idempotency::check_new(txn, ctx.caller, ctx.now_ns).await?;
     }
     if let Some(grant) = &ctx.caller.grant {
         let may_list = uses::check(txn, grant, ctx.identity(), uses()).await?;

@@ -31,7 +31,7 @@ use crate::{
     background::{
         gc::{Collector, CollectorTiming},
         orphans::OrphanRemover,
-        prune::{ResultPruner, SessionPruner},
+        prune::{self, ResultPruner, SessionPruner},
         space_watch::SpaceWatch,
     },
     backup::versions::VersionPruner,
@@ -425,7 +425,8 @@ async fn start(
         name: &config.name,
         pages: &[],
     };
-    let routes = Arc::new(settled.guard(service::router(&namespace)));
+    let routes = service::router(&namespace).merge(prune::routes(&namespace));
+    let routes = Arc::new(settled.guard(routes));
     let (endpoint, mgmtd, routing) = (&links.endpoint, &links.mgmtd, &links.routing);
     let mut starting =
         Starting::listen(env, endpoint, addresses, routes, &readiness, shutdown).await?;

@@ -17,9 +17,12 @@ mod rising_clock;
 mod routes;
 pub mod truncate;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use common::{
@@ -28,6 +31,7 @@ use common::{
 };
 use futures::future::BoxFuture;
 use kv::{Kv, Transaction};
+use role::FairQueue;
 use tokio::sync::Notify;
 use types::{
     envelope::RequestFields,
@@ -123,6 +127,8 @@ pub struct Namespace {
     pub(crate) limiters: Limiters,
     pub(crate) picker: ChainPicker,
     clock: RisingClock,
+    /// Shares this server among users.
+    queue: FairQueue,
     merging: Arc<merge::Queues>,
     /// The number of requests so far.
     served: AtomicU64,
@@ -164,6 +170,7 @@ impl Namespace {
             clock: RisingClock::default(),
             merging: Arc::default(),
             served: AtomicU64::new(0),
+            queue: FairQueue::new(Duration::from_millis(20), 64),
             kv: leased,
             chunks,
             cluster,

@@ -476,8 +476,11 @@ impl Manager {
         owner: Option<&str>,
         peer: Arc<str>,
     ) -> Result<(), Status> {
-        self.lead(|memory, _, now| {
+        self.lead(|memory, cluster, now| {
             let client = session.client;
+            if cluster.access.evicted.contains(&client) {
+                return Err(Status::evicted());
+            }
             memory.sessions.extend(now, session, owner)?;
             memory.sessions.note_peer(client, peer);
             Ok(())

@@ -14,6 +14,7 @@ use std::{
 };
 
 use engine::Engine;
+use role::FairQueue;
 use tokio::sync::OnceCell;
 use types::{
     id::{DiskId, DiskIndex},
@@ -70,6 +71,8 @@ pub(crate) struct Disk {
     writes: Counted,
     /// How fast it sends chunks for resyncs.
     pub(crate) pace: Pace,
+    /// Shares it among users.
+    pub(crate) queue: FairQueue,
     /// The most bytes that the running updates can take.
     claimed: AtomicU64,
     /// In how many reports in a row it had no space.
@@ -125,6 +128,7 @@ impl Disk {
             reads: Counted::default(),
             writes: Counted::default(),
             pace: Pace::new(limits),
+            queue: FairQueue::new(Duration::from_millis(10), 4),
             claimed: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
         }

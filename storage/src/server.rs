@@ -64,7 +64,7 @@ pub enum ServeError {
 impl Role for StorageConfig {
     const NAME: &'static str = "storage";
     const DESCRIPTION: &'static str = "the storage node";
-    const FORMAT: u32 = 2;
+    const FORMAT: u32 = 3;
     const LIVE_KEYS: &'static [&'static str] = &["resync_percent", "resync_bytes_per_second"];
     const START_KEYS: &'static [&'static str] = &[
         "tags",

@@ -15,11 +15,13 @@ use types::{
             AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
             ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, GetDiskUse,
             ListChunks, ListFiles, ListShards, ListTargets, MeasureFiles, QueryChunks,
-            QueryLastChunk, ReadChunks, ReadDone, ReportNow, SealLayers, UpdateChunks, UpdateItem,
-            UpdateReply, UpdateRequest,
+            QueryLastChunk, ReadChunks, ReadDone, ReportNow, SealLayers, SettleUpdates,
+            UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
+    stored_namespace::is_log,
+    user::Sharer,
 };
 
 use crate::{
@@ -78,6 +80,9 @@ fn layer_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
             let (chain, version) = (request.chain, request.chain_version);
             neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
             file_chunks::list_shards(&node, &request, incoming.deadline).await
+        })
+        .on::<SettleUpdates, _>(async |node, (), incoming| {
+            file_chunks::settle_updates(&node, incoming.deadline).await
         })
         .on::<SealLayers, _>(async |node, request, incoming| {
             check_batch(request.layers.len())?;
@@ -147,7 +152,12 @@ async fn update_chunks(
             (item.update, item.payload) = (Update::Truncate { length: 0 }, None);
         }
         let payload = pull(incoming, item.payload).await?;
-        let mut done = serve_write::update(node, item, payload, incoming.deadline).await?;
+        let sharer = if is_log(layer) {
+            Sharer::Urgent
+        } else {
+            incoming.sharer()
+        };
+        let mut done = serve_write::update(node, item, payload, sharer, incoming.deadline).await?;
         // A client that may only write could compute the content from the checksums before and
         // after its writes.
         if incoming.limited().is_some() {

@@ -446,6 +446,15 @@ async fn remove(cluster: &Cluster, name: &String, json: bool) -> anyhow::Result<
     let removed = cluster
         .change::<RemovePrincipal>(name, CONFIRM_LIMIT)
         .await?;
+    if !is_open
+        && role == Some(Role::Client)
+        && removed.unconfirmed.is_empty()
+        && let Err(error) = super::status::lists::evict_key(cluster, name).await
+    {
+        out::warn(&format!(
+            "the locks of `{name}` end only after some minutes: {error:#}"
+        ));
+    }
     let done = if is_open {
         format!("`{name}` was removed, but {}", policy::OPEN)
     } else {

@@ -38,6 +38,8 @@ const CONNECTS_MAX: u32 = 60;
 const ANSWER_LIMIT: Duration = Duration::from_secs(120);
 /// How long the process waits at its end until the commands have taken the last answer.
 const LAST_LIMIT: Duration = Duration::from_secs(5);
+/// In place of a question: the mount is about to be ended by force.
+const FORCE: u8 = b'!';
 /// The most files that an error message names.
 const SHOWN_MAX: usize = 20;
 
@@ -110,7 +112,10 @@ async fn talk(
     loop {
         send(&mut answers, &answer).await?;
         let next = async {
-            questions.read_u8().await?;
+            if questions.read_u8().await? == FORCE {
+                mount.force();
+                return std::future::pending().await;
+            }
             match mount.write_all().await {
                 Some(unwritten) => io::Result::Ok(unwritten),
                 None => std::future::pending().await,
@@ -141,7 +146,7 @@ impl Waiter {
     pub(crate) fn connect(mounted: &MountEntry) -> anyhow::Result<Self> {
         for _ in 0..CONNECTS_MAX {
             if let Ok(stream) = net::UnixStream::connect_addr(&address(&mounted.device)?) {
-                return Self::greet(stream, mounted);
+                return Self::greet(stream, mounted, ANSWER_LIMIT);
             }
             // If the process is being replaced, this waits for the new one.
             if matches!(rustix::fs::statfs(&mounted.point), Err(Errno::NOTCONN)) {
@@ -154,11 +159,24 @@ impl Waiter {
         )
     }
 
-    fn greet(stream: net::UnixStream, mounted: &MountEntry) -> anyhow::Result<Self> {
+    fn greet(
+        stream: net::UnixStream,
+        mounted: &MountEntry,
+        limit: Duration,
+    ) -> anyhow::Result<Self> {
         mounted.check_server(&stream)?;
-        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        stream.set_read_timeout(Some(limit))?;
         let mut waiter = Self(BufReader::new(stream));
         waiter.answer()?;
+        Ok(waiter)
+    }
+
+    /// Tells the mount to give up soon after its end. Only its last answer follows.
+    pub(crate) fn force(mounted: &MountEntry) -> anyhow::Result<Self> {
+        let stream = net::UnixStream::connect_addr(&address(&mounted.device)?)
+            .context("its process cannot be reached")?;
+        let mut waiter = Self::greet(stream, mounted, Duration::from_secs(8))?;
+        waiter.0.get_mut().write_all(&[FORCE])?;
         Ok(waiter)
     }
 

@@ -7,11 +7,12 @@ pub(crate) mod requests;
 use std::{
     collections::{BTreeSet, VecDeque},
     ops::Range,
-    pin::pin,
+    pin::{Pin, pin},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64},
     },
+    task::Poll,
     time::Duration,
 };
 
@@ -23,6 +24,7 @@ use common::{
     sync::Mutex,
     trace::{self, Subject},
 };
+use discovery::OPERATION_LIMIT;
 use handover::{Handover, HandoverRecord, Kind};
 use tokio::sync::{MutexGuard, RwLock};
 use types::{
@@ -31,6 +33,7 @@ use types::{
     inode::Inode,
     layout::Layout,
     status::{Status, StatusCode},
+    timeouts::is_unlimited,
     user::Identity,
 };
 
@@ -49,6 +52,7 @@ use crate::{
         read_ahead::ReadAhead,
         recent::RecentInodes,
         removals::Removals,
+        unsettled::Unsettled,
         user_limits::UserLimits,
         write_errors::{SeenErrors, WriteErrors},
     },
@@ -77,6 +81,9 @@ pub(crate) struct Context {
     pub(crate) removals: Arc<Removals>,
     pub(crate) errors: WriteErrors,
     pub(crate) resuming: Resuming,
+    pub(crate) unsettled: Arc<Unsettled>,
+    /// See `FileSystem::set_time_limit`.
+    pub(crate) time_limit: OnceLock<Duration>,
     pub(crate) read_ahead: ReadAhead,
     pub(crate) just_written: JustWritten,
     /// The directories that programs have named as the sources of clones lately, each with a
@@ -127,6 +134,8 @@ impl Context {
             removals: Arc::default(),
             errors: WriteErrors::new(&client.handover),
             resuming: Resuming::default(),
+            unsettled: Arc::default(),
+            time_limit: OnceLock::new(),
             disconnected: connection.0.signal(),
             connection,
             client,
@@ -225,15 +234,56 @@ impl Context {
     /// The deadline of a request to a server that is about to be sent.
     pub(crate) fn deadline(&self) -> Result<Instant, Status> {
         self.check_connected()?;
-        operation::deadline(self.env())
+        operation::deadline(self.env(), self.time_limit().max(OPERATION_LIMIT))
     }
 
-    /// Fails with `BadSession` after `disconnect`.
+    /// Whether the present operation waits through any outage.
+    pub(crate) fn waits_without_limit(&self) -> bool {
+        self.deadline()
+            .is_ok_and(|it| is_unlimited(it.saturating_duration_since(self.env().now())))
+    }
+
+    /// How long an operation may take.
+    pub(crate) fn time_limit(&self) -> Duration {
+        self.time_limit.get().copied().unwrap_or(OPERATION_LIMIT)
+    }
+
+    /// Lets `work` make steps only while this client is sure of its locks (protocol HM4), and `check`
+    /// passes.
+    pub(crate) async fn while_certain<T>(
+        &self,
+        check: impl Fn() -> Result<(), Status>,
+        mut work: impl Future<Output = Result<T, Status>> + Unpin,
+    ) -> Result<T, Status> {
+        const LOOK_EVERY: Duration = Duration::from_millis(100);
+        loop {
+            // Before each step, because the process can be suspended at any time.
+            let step = std::future::poll_fn(|context| match (self.certain(), check()) {
+                (_, Err(status)) => Poll::Ready(Err(status)),
+                (None, Ok(())) => Poll::Pending,
+                (Some(_), Ok(())) => Pin::new(&mut work).poll(context),
+            });
+            if let Ok(done) = self.env().timeout(LOOK_EVERY, step).await {
+                return done;
+            }
+            self.check_connected().map_err(Status::unknown)?;
+        }
+    }
+
+    /// See `SessionClock::certain`.
+    pub(crate) fn certain(&self) -> Option<u64> {
+        self.client
+            .mgmtd
+            .session()
+            .certain(self.env().now_with_suspends())
+    }
+
+    /// Fails with `BadSession` after `disconnect`, and with `Evicted` after an eviction.
     pub(crate) fn check_connected(&self) -> Result<(), Status> {
         if self.disconnected.is_triggered() {
             Err(disconnected())
         } else {
-            Ok(())
+            self.client.meta.check_admitted()
         }
     }
 
@@ -395,6 +445,7 @@ impl Context {
     /// `BadSession` when the handle is not open; `Stale` when a lock of the file has ended on which
     /// a program may rely.
     pub(crate) fn writable(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
+        self.client.meta.check_admitted()?;
         let open = self.handles.file(handle)?;
         let losses = || self.losses();
         if self.lock_table.has_lost(open.file.inode, losses) {

@@ -61,6 +61,8 @@ pub fn errno(code: StatusCode) -> i32 {
         | StatusCode::TruncateVersionMismatch
         | StatusCode::DataLost
         | StatusCode::Recalling
+        | StatusCode::Evicted
+        | StatusCode::Abandoned
         | StatusCode::StoreFailed
         | StatusCode::TransactionTooLarge
         | StatusCode::BucketRefused

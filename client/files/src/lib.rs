@@ -72,12 +72,18 @@ use std::{
 
 use client::{Client, ClientOptions, MetaClient, MetaLeases, Origin};
 use common::{buf::BufPool, env::Env, worker::Workers};
-use discovery::{ClusterConfig, OPERATION_LIMIT};
+use discovery::ClusterConfig;
 use futures::future::BoxFuture;
 use handover::Handover;
 use types::{grant::Grant, id::InodeId, status::Status, timeouts::SEND_LIMIT};
 
-pub use client::Asker;
+use self::{rights::UnusedRights, workers::Reporter};
+use crate::{
+    context::{Context, EndOnDrop},
+    parts::Parts,
+};
+
+pub use client::{Asker, Departures, Requester};
 
 pub use self::ops::read::batch::{BatchRead, BatchResult, Landed, ReadBatch};
 pub use self::{
@@ -100,14 +106,10 @@ pub use self::{
     page_cache::PageCache,
     tables::{
         handles::{Access, HandleId},
+        unsettled::HeldBack,
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
     },
     takeover::Resumed,
-};
-use self::{rights::UnusedRights, workers::Reporter};
-use crate::{
-    context::{Context, EndOnDrop},
-    parts::Parts,
 };
 
 /// The default number of operations of one user that run at the same time. It applies separately to
@@ -329,6 +331,18 @@ impl FileSystem {
         self.ctx.read_ahead.set_limit(bytes);
     }
 
+    /// Replaces the 60 s of all operations, once. With [`NO_LIMIT`](types::timeouts::NO_LIMIT), they wait
+    /// through any outage. In any case, locks then survive an outage if the servers still have them.
+    pub fn set_time_limit(&self, limit: Duration) {
+        self.ctx.time_limit.get_or_init(|| limit);
+        self.ctx.client.mgmtd.session().ask_before_losses();
+    }
+
+    /// How long an operation may take.
+    pub fn time_limit(&self) -> Duration {
+        self.ctx.time_limit()
+    }
+
     /// From now on, each close of a file waits until the chains have its data, also if only this
     /// client uses the file.
     pub fn sync_on_close(&self) {
@@ -353,16 +367,17 @@ impl FileSystem {
     /// Begins an [`operation`](Self::operation) whose work is passed later. Returns `None` after
     /// `disconnect` was called.
     pub fn begin_operation(&self) -> Option<BegunOperation> {
-        self.begin_within(OPERATION_LIMIT)
+        self.begin_within(self.time_limit())
     }
 
-    /// Begins an operation for data that a page cache writes back, with a time limit of an hour.
+    /// Begins an operation for data that a page cache writes back, which may take at least an hour.
     /// The program has written this data long ago and cannot write it again.
     pub fn begin_write_back(&self) -> Option<BegunOperation> {
-        self.begin_within(SEND_LIMIT)
+        self.begin_within(SEND_LIMIT.max(self.time_limit()))
     }
 
-    fn begin_within(&self, limit: Duration) -> Option<BegunOperation> {
+    /// Like `begin_operation`, with another time limit.
+    pub fn begin_within(&self, limit: Duration) -> Option<BegunOperation> {
         Some(BegunOperation {
             under_way: self.ctx.user_limits.begin()?,
             deadline: self.env().now() + limit,

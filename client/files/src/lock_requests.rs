@@ -85,13 +85,26 @@ impl LockRequests {
             change,
             is_last_attempt,
         };
-        self.ctx
-            .ask_owner::<SetLock>(identity, inode, &request)
-            .await?;
+        let ask = || self.ctx.ask_owner::<SetLock>(identity, inode, &request);
         if let LockChange::Unlock(first, last) = change {
+            ask().await?;
             self.ctx.lock_table.released((inode, owner), first, last);
+            return Ok(());
         }
-        Ok(())
+        // A new record must not hide that an old one is gone, and a stored answer can be about a
+        // lock that has ended since (protocol HM4).
+        loop {
+            let before = self.ctx.certain();
+            let in_time = || {
+                self.ctx
+                    .certain()
+                    .map_or_else(|| self.ctx.deadline().map(drop), |_| Ok(()))
+            };
+            self.ctx.while_certain(in_time, pin!(ask())).await?;
+            if before.is_some() && before == self.ctx.certain() {
+                return Ok(());
+            }
+        }
     }
 
     /// Waits until the locks of a file are not being stored, and notes that a program releases one

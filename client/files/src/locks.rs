@@ -10,8 +10,8 @@ pub(crate) mod managed;
 
 use std::{collections::BTreeMap, fmt, pin::pin, sync::Arc, time::Duration};
 
+use client::Requester;
 use common::{backoff::Backoff, sync::Mutex, trace};
-use discovery::OPERATION_LIMIT;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use types::{
     id::InodeId,
@@ -139,7 +139,7 @@ impl Locks {
         on_conflict: OnConflict<'_>,
     ) -> Result<(), Status> {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-        let deadline = self.ctx.env().now() + OPERATION_LIMIT;
+        let deadline = self.ctx.env().now() + self.ctx.time_limit();
         while self.ctx.lock_table.is_ending(holder) {
             if self.ctx.env().now() >= deadline && matches!(on_conflict, OnConflict::Fail) {
                 let message =
@@ -346,6 +346,10 @@ impl Locks {
     /// waits.
     fn check_waiting(&self, handle: HandleId, on_conflict: OnConflict<'_>) -> Result<(), Status> {
         self.ctx.handles.file(handle)?;
+        self.ctx.check_connected()?;
+        if Requester::has_left() {
+            return Err(Status::abandoned());
+        }
         match on_conflict {
             OnConflict::Wait(is_cancelled) if is_cancelled() => {
                 let message = "the program no longer waits for the lock";

@@ -10,11 +10,10 @@
 //! Operations that the next process may have to repeat also have an `Origin`, which applies to the
 //! same work.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use client::Origin;
+use client::{Origin, Requester};
 use common::env::{Env, Instant};
-use discovery::OPERATION_LIMIT;
 use types::status::{Status, StatusCode};
 
 tokio::task_local! {
@@ -54,7 +53,7 @@ pub(crate) async fn run_for<F: Future>(origin: Arc<Origin>, operation: F) -> F::
 /// Gives `work`, which will run in another task, the time limit and the origin of the current
 /// operation.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    OPERATION.scope(current(), work)
+    Requester::current().run(OPERATION.scope(current(), work))
 }
 
 /// The origin of the current operation.
@@ -72,12 +71,13 @@ fn limit() -> Option<Instant> {
 ///
 /// # Errors
 /// `DeadlineExceeded` when the time limit has passed.
-pub(crate) fn deadline(env: &Env) -> Result<Instant, Status> {
+pub(crate) fn deadline(env: &Env, otherwise: Duration) -> Result<Instant, Status> {
     let now = env.now();
     match limit() {
+        _ if Requester::has_left() => Err(exceeded()),
         Some(deadline) if deadline <= now => Err(exceeded()),
         Some(deadline) => Ok(deadline),
-        None => Ok(now + OPERATION_LIMIT),
+        None => Ok(now + otherwise),
     }
 }
 
@@ -86,26 +86,25 @@ pub(crate) fn deadline(env: &Env) -> Result<Instant, Status> {
 /// # Errors
 /// `DeadlineExceeded` when the time limit has passed.
 pub(crate) async fn wait<F: Future>(env: &Env, future: F) -> Result<F::Output, Status> {
+    let future = pin!(future);
+    let wanted = Requester::unless_left(future);
     match limit() {
-        Some(deadline) => env
-            .timeout_at(deadline, future)
-            .await
-            .map_err(|_| exceeded()),
-        None => Ok(future.await),
+        Some(deadline) => env.timeout_at(deadline, wanted).await.ok().flatten(),
+        None => wanted.await,
     }
+    .ok_or_else(exceeded)
 }
 
 fn exceeded() -> Status {
-    let limit = OPERATION_LIMIT.as_secs();
-    let message = format!(
-        "the operation did not end within {limit} s, because it waited for other operations that wait for servers"
-    );
+    let message = "the operation did not end in time, because it waited for other operations that wait for servers";
     Status::new(StatusCode::DeadlineExceeded, message)
 }
 
 #[cfg(test)]
 mod tests {
     use std::{future::pending, time::Duration};
+
+    use types::timeouts::OPERATION_LIMIT;
 
     use super::*;
 
@@ -115,12 +114,15 @@ mod tests {
         let end = env.now() + Duration::from_secs(5);
         run(end, async {
             env.sleep(Duration::from_secs(3)).await;
-            assert_eq!(deadline(&env), Ok(end));
+            assert_eq!(deadline(&env, OPERATION_LIMIT), Ok(end));
             assert!(wait(&env, pending::<()>()).await.is_err());
             assert_eq!(env.now(), end);
-            assert!(deadline(&env).is_err());
+            assert!(deadline(&env, OPERATION_LIMIT).is_err());
         })
         .await;
-        assert_eq!(deadline(&env), Ok(env.now() + OPERATION_LIMIT));
+        assert_eq!(
+            deadline(&env, OPERATION_LIMIT),
+            Ok(env.now() + OPERATION_LIMIT)
+        );
     }
 }

@@ -10,13 +10,17 @@ use std::{
     time::Duration,
 };
 
-use common::worker::{Next, Worker};
+use common::{
+    env::Mistake,
+    worker::{Next, Worker},
+};
 use discovery::OPERATION_LIMIT;
 use futures::future;
 use types::{
     id::{InodeId, SessionId},
     lease::{Fact, IDLE_LIMIT},
-    rpc::meta::{Answer, GiveBack, GiveBackRequest, StillOpen},
+    rpc::meta::{Answer, GiveBack, GiveBackRequest, RenewLocks, StillOpen},
+    status::Status,
     timeouts::exceeds,
     user::Identity,
 };
@@ -151,6 +155,46 @@ impl Rights {
         count
     }
 
+    /// After the session has ended, asks whether the locks still exist. One that is gone is never
+    /// taken again (protocol HM4).
+    async fn renew_locks(&self) -> Result<(), Status> {
+        let (ctx, env, session) = (&self.ctx, self.ctx.env(), self.ctx.client.mgmtd.session());
+        let Some(doubt) = session.doubt(env.now_with_suspends()) else {
+            return Ok(());
+        };
+        let has_data = |inode| {
+            ctx.files
+                .get(inode)
+                .is_some_and(|it| !it.buffer.lock().is_empty())
+        };
+        let relied_on = || ctx.lock_table.relied_on(ctx.losses(), has_data);
+        let (own, mut gone) = (Identity::of_client(), Vec::new());
+        for some in relied_on().chunks(256) {
+            gone.extend(
+                ctx.client
+                    .meta
+                    .call::<RenewLocks>(&own, &some.to_vec())
+                    .await?,
+            );
+        }
+        if !gone.is_empty() {
+            // This client may just have released them itself.
+            env.sleep(INTERVAL).await;
+        }
+        let lost = relied_on().into_iter().find(|it| gone.contains(it));
+        if let Some((inode, _)) = lost {
+            tracing::error!(
+                file = ctx.describe(inode),
+                "this client was cut off for so long that its locks have ended"
+            );
+        }
+        session.resolve(
+            doubt,
+            lost.is_some() && !env.makes_mistake(Mistake::TrustOldLocks),
+        );
+        Ok(())
+    }
+
     /// Answers the notice `Fact::Unused`. Returns at once.
     pub(crate) fn answer_unused(self: &Arc<Self>, inode: InodeId, number: u64) {
         let this = self.clone();
@@ -251,6 +295,9 @@ impl Worker for UnusedRights {
         let Some(rights) = self.rights.upgrade() else {
             return Next::Done;
         };
+        if let Err(status) = rights.renew_locks().await {
+            tracing::debug!(%status, "the locks are still in doubt");
+        }
         self.count = rights.give_back_unused();
         Next::Wait(INTERVAL)
     }

@@ -12,6 +12,7 @@ pub(crate) mod open_file;
 pub(crate) mod read_ahead;
 pub(crate) mod recent;
 pub(crate) mod removals;
+pub(crate) mod unsettled;
 pub(crate) mod user_limits;
 pub(crate) mod write_buffer;
 pub(crate) mod write_errors;

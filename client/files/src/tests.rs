@@ -17,7 +17,7 @@ mod write_leases;
 
 use client::{MetaClient, StorageClient, StorageOptions};
 use common::{shutdown::Shutdown, sync::Mutex};
-use discovery::{MgmtdClient, RoutingCache};
+use discovery::{MgmtdClient, OPERATION_LIMIT, RoutingCache};
 use handover::Handover;
 use net::{Endpoint, MemNetwork, NetConfig, Router, Transports};
 use types::{

@@ -26,10 +26,17 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
-use client::{Origin, check_end};
-use common::{buf::RegisteredBuf, env::Mistake, sync::Mutex, trace, trace::Subject};
+use client::{Origin, Requester, check_end};
+use common::{
+    buf::RegisteredBuf,
+    env::Mistake,
+    sync::Mutex,
+    trace::{self, Subject},
+};
+use discovery::OPERATION_LIMIT;
 use types::{
     id::InodeId,
     inode::Modified,
@@ -278,15 +285,43 @@ impl Writes {
             return Ok(());
         }
         let _step = trace::step("buffered data", of(file));
-        let deadline = operation::deadline(self.ctx.env())?;
         let gives_up = || file.is_unlisted.load(Ordering::Relaxed);
-        let written = self
-            .ctx
-            .env()
-            .timeout_at(deadline, self.until_sent(file, gives_up));
-        match written.await {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(too_late(file)),
+        let is_sent = self
+            .wait_for_data(file, pin!(self.until_sent(file, gives_up)))
+            .await?;
+        is_sent.then_some(()).ok_or_else(|| too_late(file))
+    }
+
+    /// Waits for buffered data as long as the operation may. Only an outage is waited for without a
+    /// limit (protocol HM2).
+    pub(crate) async fn wait_for_data<F: Future + Unpin>(
+        &self,
+        file: &OpenFile,
+        mut sent: F,
+    ) -> Result<F::Output, Status> {
+        const LOOK_EVERY: Duration = Duration::from_secs(2);
+        let (env, deadline) = (
+            self.ctx.env(),
+            operation::deadline(self.ctx.env(), self.ctx.time_limit())?,
+        );
+        let mut refused = Duration::ZERO;
+        loop {
+            let look = deadline.min(env.now() + LOOK_EVERY);
+            match env
+                .timeout_at(look, Requester::unless_left(&mut sent))
+                .await
+            {
+                Ok(Some(output)) => return Ok(output),
+                Err(_) if look < deadline && refused < OPERATION_LIMIT => {}
+                Ok(None) | Err(_) => return Err(too_late(file)),
+            }
+            let is_refused =
+                self.ctx.client.storage.is_refused(file.inode) && !Requester::current().is_buffered;
+            refused = if is_refused {
+                refused + LOOK_EVERY
+            } else {
+                Duration::ZERO
+            };
         }
     }
 

@@ -129,6 +129,9 @@ impl Cluster {
         let files = threads.wait(py, connecting)?;
         let files = files.map_err(|status| os_error(&status))?;
         files.remember_directories(DIRECTORY_AGE_MAX);
+        if std::env::var_os("PENSTOCK_HARD").is_some_and(|it| it == "1") {
+            files.set_time_limit(types::timeouts::NO_LIMIT);
+        }
         let number = LAST_NUMBER.fetch_add(1, Ordering::Relaxed);
         let key = ConnectionId {
             process: std::process::id(),

@@ -13,7 +13,7 @@ use types::{
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
     id::InodeId,
-    layout::{LayerUse, Layout},
+    layout::Layout,
     rpc::storage::Guard,
     status::{Status, StatusCode},
 };
@@ -160,10 +160,7 @@ impl super::Shared {
         let job = cancellation.as_ref().unwrap_or(job);
         let payload = job.buffer();
         let begun = Begun {
-            file: match job.layout.rare.layer {
-                Some(LayerUse::TopOf(file)) => file,
-                Some(LayerUse::Frozen) | None => job.chunk.inode,
-            },
+            file: job.file(),
             layout: job.layout.clone(),
             chunk: job.chunk,
             update: job.update,

@@ -219,7 +219,7 @@ impl StorageClient {
         deadline: Instant,
     ) -> (Result<FetchReply, Status>, RegisteredBuf) {
         let (shared, length) = (&*self.shared, buf.len());
-        let mut retries = shared.retries("mover.fetch", deadline);
+        let mut retries = shared.retries("mover.fetch", shared.limited(deadline));
         let mut request = FetchRequest {
             inode: chunk.chunk.inode,
             index: chunk.chunk.index,

@@ -227,7 +227,12 @@ impl StorageClient {
     }
 
     fn begin(&self, parts: Parts) -> Call {
-        Call::begin(self.for_reads().clone(), parts, self.deadline())
+        Call::begin(
+            self.for_reads().clone(),
+            parts,
+            self.deadline(),
+            self.shared.user(),
+        )
     }
 }
 
@@ -239,10 +244,10 @@ fn buffer_of(into: Option<Destination>) -> Option<RegisteredBuf> {
 }
 
 impl Call {
-    fn begin(shared: Arc<Shared>, parts: Parts, deadline: Instant) -> Self {
+    fn begin(shared: Arc<Shared>, parts: Parts, deadline: Instant, user: u32) -> Self {
         let (missing, trace) = (parts.len(), trace::current_id());
         let id = shared.step(shared.env.now(), |machine, world| {
-            machine.begin(world, parts, deadline, trace)
+            machine.begin(world, parts, deadline, user, trace)
         });
         Self {
             shared,

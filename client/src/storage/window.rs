@@ -13,6 +13,7 @@ use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use types::{
     id::{ChainId, NodeId},
@@ -53,6 +54,7 @@ struct Window {
 struct Request {
     ticket: u64,
     chain: ChainId,
+    user: u32,
     bytes: usize,
     sent: Instant,
     is_stuck: bool,
@@ -86,6 +88,7 @@ impl Windows {
         &self,
         node: NodeId,
         chain: ChainId,
+        user: u32,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Admitted<'_>, Status> {
@@ -98,7 +101,7 @@ impl Windows {
         if bytes <= SMALL_BYTES {
             return Ok(admitted);
         }
-        let (request, turn) = self.with(node, |window, now| window.arrive(now, chain, bytes));
+        let (request, turn) = self.with(node, |window, now| window.arrive(now, chain, user, bytes));
         admitted.ticket = Some((request.ticket, request.sent));
         if let Some(turn) = turn {
             admitted.ticket = Some((
@@ -143,9 +146,9 @@ impl Windows {
 }
 
 impl Admitted<'_> {
-    /// Whether it has needed room in the window.
-    pub(super) fn is_large(&self) -> bool {
-        self.ticket.is_some()
+    /// When it has got room in the window. `None` if it has needed none.
+    pub(super) fn sent(&self) -> Option<Instant> {
+        self.ticket.map(|(_, sent)| sent)
     }
 
     /// Returns when the request has taken `limit` more than several times as long as others do.
@@ -205,12 +208,14 @@ impl Window {
         &mut self,
         now: Instant,
         chain: ChainId,
+        user: u32,
         bytes: usize,
     ) -> (Request, Option<oneshot::Receiver<Instant>>) {
         self.next_ticket += 1;
         let request = Request {
             ticket: self.next_ticket,
             chain,
+            user,
             bytes,
             sent: now,
             is_stuck: false,
@@ -224,6 +229,24 @@ impl Window {
         let (sender, turn) = oneshot::channel();
         self.waiting.push((request, sender));
         (request, Some(turn))
+    }
+
+    /// The first request that fits, of the user with the fewest bytes in flight (protocol FA1).
+    fn next(&self) -> Option<usize> {
+        let mut firsts = SmallVec::<[(u32, usize); 4]>::new();
+        for (index, (request, _)) in self.waiting.iter().enumerate() {
+            if firsts.iter().all(|it| it.0 != request.user) && self.has_room(Some(request.chain)) {
+                firsts.push((request.user, index));
+            }
+        }
+        let bytes_of = |user| {
+            self.in_flight
+                .iter()
+                .filter(move |it| it.user == user)
+                .map(|it| it.bytes)
+                .sum::<usize>()
+        };
+        firsts.iter().min_by_key(|it| bytes_of(it.0)).map(|it| it.1)
     }
 
     /// Lets a waiting request go.
@@ -278,10 +301,7 @@ impl Window {
         }
         self.changed = now;
         while self.has_room(None)
-            && let Some(index) = self
-                .waiting
-                .iter()
-                .position(|(it, _)| self.has_room(Some(it.chain)))
+            && let Some(index) = self.next()
         {
             self.release(now, index, false);
         }
@@ -299,7 +319,7 @@ mod tests {
     async fn admit(windows: &Windows, chain: u32) -> Admitted<'_> {
         let deadline = windows.env.now() + Duration::from_secs(3600);
         windows
-            .admit(NodeId(1), ChainId(chain), 1 << 20, deadline)
+            .admit(NodeId(1), ChainId(chain), 0, 1 << 20, deadline)
             .await
             .unwrap()
     }

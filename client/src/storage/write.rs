@@ -7,12 +7,13 @@
 //! update takes its channel before its permit to send, so that updates never wait for each other in
 //! a circle.
 
-use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
+use std::{collections::VecDeque, fmt, pin::pin, sync::Arc, time::Duration};
 
 use common::{
     buf::{Payload, ProgramBuf, SharedBuf},
-    env::Instant,
+    env::{Instant, Mistake},
 };
+use discovery::{Retries, is_outage};
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use types::{
     capability::Right,
@@ -25,10 +26,12 @@ use types::{
         storage::{Guard, UpdateChunks, UpdateDone},
     },
     status::{Detail, Outcome, Status, StatusCode},
+    timeouts::SEND_LIMIT,
 };
 
 use crate::{
     metrics,
+    requester::Requester,
     storage::{
         Shared, StorageClient,
         batch_limit::BatchLimit,
@@ -436,6 +439,7 @@ impl Shared {
         limit: Option<&BatchLimit>,
         deadline: Instant,
     ) -> Result<UpdateDone, Status> {
+        let mut room_by = None;
         loop {
             // A tag that was refused stays refused.
             match self
@@ -445,7 +449,10 @@ impl Shared {
                 Err(status)
                     if status.detail == Detail::Evicting && status.outcome == Outcome::Refused =>
                 {
-                    if self.env.now() + 2 * EVICTION_PAUSE >= deadline {
+                    self.note_refusal(job.file());
+                    if self.env.now() + 2 * EVICTION_PAUSE
+                        >= *room_by.get_or_insert_with(|| self.limited(deadline))
+                    {
                         return Err(waiting_for_space(status));
                     }
                     Box::pin(self.env.sleep(EVICTION_PAUSE)).await;
@@ -464,20 +471,24 @@ impl Shared {
     ) -> Result<UpdateDone, Status> {
         let chain = job.chain(&self.routing.current());
         let channel = self.channels.take(chain.ok());
-        let channel = self.env.timeout_at(deadline, channel).await;
-        let channel = channel.map_err(|_| channels_in_use())?;
+        let channel = Requester::unless_left(pin!(self.env.timeout_at(deadline, channel))).await;
+        let channel = channel
+            .ok_or_else(Status::abandoned)?
+            .map_err(|_| channels_in_use())?;
         let tag = channel.tag(self.client);
-        let kept = self.keep(job, tag, append.as_deref());
+        let mut kept = self.keep(job, tag, append.as_deref());
         let may_have_run = false;
         let repeated = self.repeat(job, tag, may_have_run, limit, deadline);
         let (mut result, mut is_known) = repeated.await;
-        if let Some(from) = job.program().filter(|from| !is_known && from.was_damaged()) {
+        let damaged = job.program().filter(|from| from.was_damaged());
+        if !is_known && (damaged.is_some() || Requester::has_left()) {
             let cancellation = job.cancellation();
-            (result, is_known) =
-                Box::pin(self.repeat(&cancellation, tag, true, None, deadline)).await;
+            kept = self.keep(&cancellation, tag, None);
+            let cancelled = Box::pin(self.repeat(&cancellation, tag, true, None, deadline));
+            (result, is_known) = Requester::default().run(cancelled).await;
             // The write may have run before, and so may have made the file longer.
             result = result
-                .and_then(|_| Err(withdraw(from)))
+                .and_then(|_| Err(damaged.map_or_else(Status::abandoned, withdraw)))
                 .map_err(Status::unknown);
         }
         if let (Ok(_), Some(append), Update::Write { length, .. }) = (&result, append, job.update) {
@@ -495,6 +506,31 @@ impl Shared {
         result
     }
 
+    /// Checks that another attempt may be sent. Only a guard keeps an old update from running twice.
+    fn may_repeat(&self, job: &Job<'_>, is_old: bool) -> Result<(), Status> {
+        if Requester::has_left() && !self.env.makes_mistake(Mistake::RepeatAbandoned) {
+            return Err(Status::abandoned());
+        }
+        if is_old && job.guard == Guard::None && job.update != job.cancellation().update {
+            return Err(Status::new(
+                StatusCode::DeadlineExceeded,
+                "the outcome of an update has been unknown for an hour",
+            ));
+        }
+        self.check_admitted()
+    }
+
+    fn note_failure(&self, job: &Job<'_>, failure: &NotDone, retries: &mut Retries<'_>) {
+        if let NotDone::NotRun(status) | NotDone::Unknown(status) = failure
+            && !is_outage(status.code)
+        {
+            self.note_refusal(job.file());
+            if Requester::current().is_buffered {
+                retries.keep_buffered();
+            }
+        }
+    }
+
     /// Sends an update under its tag until its outcome is known. Also returns whether it is.
     /// `may_have_run` is true if it was sent before.
     pub(super) async fn repeat(
@@ -508,9 +544,16 @@ impl Shared {
         let mut map = self.routing.current();
         let mut chain = job.chain(&map);
         let mut retries = None;
-        let inode = job.chunk.inode;
+        let (inode, mut first) = (job.chunk.inode, self.env.wall().0);
+        // The replicas may have forgotten the tag by then (protocol HM3). This clock counts suspends.
+        let is_old =
+            |first| Duration::from_nanos(self.env.wall().0.saturating_sub(first)) >= SEND_LIMIT;
         loop {
-            let shown = match self.capability(inode, Right::Write, deadline).await {
+            let allowed = match self.may_repeat(job, may_have_run && is_old(first)) {
+                Ok(()) => self.capability(inode, Right::Write, deadline).await,
+                Err(status) => Err(status),
+            };
+            let shown = match allowed {
                 Ok(capability) => capability,
                 // The head says so too, and knows whether the update has run before.
                 Err(status) if status.code == StatusCode::Sealed => None,
@@ -535,7 +578,19 @@ impl Shared {
                 Err(not_done) => not_done,
             };
             let retries = retries.get_or_insert_with(|| self.retries(UpdateChunks::NAME, deadline));
+            self.note_failure(job, &not_done, retries);
             let waited = match not_done {
+                // The guard may have failed because of this very update.
+                NotDone::Refused(status) if may_have_run && is_old(first) => {
+                    return (
+                        Err(Status {
+                            code: StatusCode::Abandoned,
+                            ..status
+                        }
+                        .unknown()),
+                        true,
+                    );
+                }
                 NotDone::Refused(status) => return (Err(status), true),
                 // A repetition would not have the same bytes.
                 NotDone::NotRun(status) | NotDone::Unknown(status)
@@ -551,7 +606,8 @@ impl Shared {
                 }
             };
             match waited {
-                Ok(()) => {}
+                Ok(()) if may_have_run => {}
+                Ok(()) => first = self.env.wall().0,
                 Err(status) if may_have_run => return (Err(status.unknown()), false),
                 Err(status) => return (Err(status.refused()), true),
             }

@@ -17,18 +17,18 @@ use types::{
     capability::Capability,
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
-    id::{ChainId, NodeId},
-    layout::{ChunkRange, Layout},
+    id::{ChainId, InodeId, NodeId},
+    layout::{ChunkRange, LayerUse, Layout},
     routing::RoutingInfo,
     rpc::{
         BulkIndex,
         storage::{Guard, UpdateChunks, UpdateDone, UpdateItem, UpdateReply, UpdateRequest},
     },
-    status::{Outcome, Status, StatusCode},
+    status::{Detail, Outcome, Status, StatusCode},
     timeouts::UPDATE_ATTEMPT_LIMIT,
 };
 
-use crate::{storage::Shared, stripe};
+use crate::{requester::Requester, storage::Shared, stripe};
 
 /// A change of one chunk, the same in every retry.
 pub(super) struct Job<'a> {
@@ -79,6 +79,14 @@ impl<'a> Job<'a> {
             checksum,
             payload: Some(payload),
             guard: Guard::None,
+        }
+    }
+
+    /// The file. The id of the chunk names only its top layer.
+    pub(super) fn file(&self) -> InodeId {
+        match self.layout.rare.layer {
+            Some(LayerUse::TopOf(file)) => file,
+            Some(LayerUse::Frozen) | None => self.chunk.inode,
         }
     }
 
@@ -139,6 +147,7 @@ impl NotDone {
     fn failed(status: Status) -> Self {
         match status.outcome {
             Outcome::Refused => Self::NotRun(status),
+            Outcome::Unknown if status.detail == Detail::NotSent => Self::NotRun(status),
             Outcome::Unknown => Self::Unknown(status),
         }
     }
@@ -154,6 +163,7 @@ impl From<Status> for NotDone {
 #[derive(Debug)]
 pub(super) struct UpdateEntry {
     item: UpdateItem,
+    user: u32,
     payload: Option<SharedBuf>,
     until: Instant,
     trace: Option<TraceId>,
@@ -170,6 +180,10 @@ impl Entry for UpdateEntry {
 
     fn until(&self) -> Instant {
         self.until
+    }
+
+    fn goes_with(&self, first: &Self) -> bool {
+        self.user == first.user
     }
 
     fn is_wanted(&self) -> bool {
@@ -228,10 +242,14 @@ impl Shared {
         let is_head = |map: &RoutingInfo| stripe::is_head(map, chain.id, head);
         let bytes = job.payload.as_ref().map_or(0, |payload| payload.len());
         let admitted = pin!(async {
-            let admitted = self
-                .write_windows
-                .admit(node, chain.id, bytes, deadline)
-                .await?;
+            let admitted =
+                pin!(
+                    self.write_windows
+                        .admit(node, chain.id, self.user(), bytes, deadline)
+                );
+            let admitted = Requester::unless_left(admitted)
+                .await
+                .ok_or_else(Status::abandoned)??;
             let until = deadline.min(self.env.now() + UPDATE_ATTEMPT_LIMIT);
             let result = self.send_update(map, node, item, job, until).await;
             admitted.end(result.is_ok());
@@ -256,6 +274,7 @@ impl Shared {
         let (done, result) = oneshot::channel();
         let entry = UpdateEntry {
             item,
+            user: self.user(),
             payload: job.buffer().cloned(),
             until,
             trace: trace::current_id(),
@@ -277,7 +296,7 @@ impl Shared {
     ) -> Result<UpdateDone, NotDone> {
         let payload = Some(BulkIndex(0));
         let updates = vec![UpdateItem { payload, ..item }];
-        let (request, caller) = (UpdateRequest { updates }, self.caller());
+        let (request, caller) = (UpdateRequest { updates }, self.caller_for(self.user()));
         let reply = self.endpoint.call_from::<UpdateChunks>(
             address,
             &caller,
@@ -300,7 +319,7 @@ impl Shared {
     async fn request_changes(&self, node: NodeId, entries: Vec<UpdateEntry>) {
         let until = entries.iter().map(|entry| entry.until).min();
         let until = until.unwrap_or_else(|| self.env.now());
-        let count = entries.len();
+        let (count, user) = (entries.len(), entries.first().map_or(0, |it| it.user));
         let mut senders = Vec::with_capacity(count);
         let mut updates = Vec::with_capacity(count);
         let mut sources = Vec::new();
@@ -323,7 +342,7 @@ impl Shared {
                 destinations: Vec::new(),
             },
         };
-        let (map, caller) = (self.routing.current(), self.caller());
+        let (map, caller) = (self.routing.current(), self.caller_for(user));
         let called = match stripe::address_of_node(&map, node) {
             Ok(address) => {
                 let hand_on = |UpdateReply { results, parts }, _| {

@@ -3,6 +3,7 @@
 //! A request that has no answer stays in memory that the next process finds (`unanswered`).
 
 use std::{
+    any::Any,
     collections::HashMap,
     fs::{File, OpenOptions},
     io::{self, IoSlice},
@@ -20,7 +21,7 @@ use zerocopy::IntoBytes as _;
 
 use crate::{
     abi,
-    request::{Operation, Request},
+    request::{Header, Operation, Request},
 };
 
 /// The device of the kernel's side.
@@ -32,7 +33,7 @@ const CLONE: ioctl::Opcode = opcode::read::<u32>(229, 0);
 /// A request that was not answered yet.
 #[derive(Debug)]
 struct Waiting {
-    asker: Asker,
+    header: Header,
     /// Set when the thread has got a signal.
     is_interrupted: bool,
     transfer: Option<Transfer>,
@@ -61,15 +62,6 @@ impl Transfer {
     }
 }
 
-/// Who waits for an answer.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker {
-    /// The thread that made the request.
-    pub(crate) thread: u32,
-    /// See `Operation::can_end_late`.
-    pub(crate) can_end_late: bool,
-}
-
 /// Where the next process finds a request.
 #[derive(Debug)]
 pub(crate) enum Location {
@@ -88,6 +80,8 @@ pub(crate) enum Location {
 pub(crate) struct Device {
     file: File,
     waiting: Mutex<HashMap<u64, Waiting>>,
+    /// What lives until the operation of a request ends that was answered early.
+    early: Mutex<HashMap<u64, Box<dyn Any + Send>>>,
     /// Twice the number of reads from the device, plus 1 until the request of the last one is in
     /// `waiting`.
     reads: AtomicU64,
@@ -103,6 +97,7 @@ impl From<File> for Device {
         Self {
             file,
             waiting: Mutex::default(),
+            early: Mutex::default(),
             reads: AtomicU64::new(0),
             begun: AtomicU64::new(0),
             write_backs: AtomicU64::new(0),
@@ -162,10 +157,7 @@ impl Device {
         let (header, transfer) = (request.header, Transfer::of(request));
         let was_read = matches!(location, Location::Landing);
         let waiting = Waiting {
-            asker: Asker {
-                thread: header.thread,
-                can_end_late: request.operation.can_end_late(),
-            },
+            header,
             is_interrupted: false,
             transfer,
             _location: location,
@@ -235,13 +227,25 @@ impl Device {
         sent.map_err(|error| Errno::from_io_error(&error)) != Err(Some(Errno::NOENT))
     }
 
-    /// Notes that the thread that waits for a request has got a signal. Returns `None` if the
-    /// request was answered.
-    pub(crate) fn interrupt(&self, number: u64) -> Option<Asker> {
-        let mut requests = self.waiting.lock();
-        let waiting = requests.get_mut(&number)?;
-        waiting.is_interrupted = true;
-        Some(waiting.asker)
+    /// Notes that the thread that waits for a request has got a signal. Returns false if the request
+    /// was answered.
+    pub(crate) fn interrupt(&self, number: u64) -> bool {
+        self.waiting
+            .lock()
+            .get_mut(&number)
+            .map(|it| it.is_interrupted = true)
+            .is_some()
+    }
+
+    /// The requests that have no answer.
+    pub(crate) fn headers(&self) -> Vec<Header> {
+        self.waiting.lock().values().map(|it| it.header).collect()
+    }
+
+    /// See `Waiter::answer_early`.
+    pub(crate) fn answer_early(&self, number: u64, error: i32, kept: Box<dyn Any + Send>) {
+        self.early.lock().insert(number, kept);
+        self.answer(number, error, &[]);
     }
 
     pub(crate) fn is_interrupted(&self, number: u64) -> bool {
@@ -257,6 +261,9 @@ impl Device {
         let mut requests = self.waiting.lock();
         // Its copy is dropped after the answer was sent.
         let Some(answered) = requests.remove(&number) else {
+            drop(requests);
+            let kept = self.early.lock().remove(&number);
+            drop(kept);
             return false;
         };
         let _replying = answered.transfer.map(|_| self.replying.read_recursive());

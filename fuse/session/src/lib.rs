@@ -25,6 +25,6 @@ pub use crate::{
     mount::{MountOptions, unmount},
     notifier::Notifier,
     reply::{Entries, Entry, Reply},
-    request::{Forgotten, Header, Message, Operation, Refused, Request},
-    session::{Handler, Interrupted, Session, Unanswered},
+    request::{Effect, Forgotten, Header, Message, Operation, Refused, Request},
+    session::{Handler, Session, Unanswered, Waiter},
 };

@@ -37,7 +37,7 @@ impl From<&Entry> for abi::fuse_entry_out {
 
 /// The reply to a request. Each method sends it. If it is dropped before, the program gets EIO.
 ///
-/// A request can be answered early, with [`Interrupted::end`](crate::Interrupted::end). Then the
+/// A request can be answered early, with a [`Waiter`](crate::Waiter). Then the
 /// kernel does not get the later answer. Methods whose answer the kernel has to remember return
 /// whether the kernel has got it.
 #[derive(Debug)]

@@ -18,6 +18,24 @@ pub struct Header {
     pub gid: u32,
     /// The thread. 0 if it is in a PID namespace that this process does not see.
     pub thread: u32,
+    /// What it changes.
+    pub effect: Effect,
+}
+
+/// What a request changes. The kernel lets other programs change the same file or directory only
+/// after the answer. So if a change is answered early, they have to wait in another way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// Nothing that a later request could undo.
+    Nothing,
+    /// The content or the attributes of this inode.
+    Inode(u64),
+    /// Names in the directory of the request, and this other directory or inode.
+    Names(u64),
+    /// A lock, for which it may wait.
+    Lock,
+    /// No program waits for it, and something would be lost after an early answer.
+    Background,
 }
 
 /// A request that needs a reply.
@@ -154,30 +172,53 @@ pub enum Operation<'a> {
 }
 
 impl Operation<'_> {
-    /// Whether the operation may end after its program, because it changes nothing.
-    ///
-    /// With an early answer to a change, data could be lost. The kernel lets other programs change
-    /// the same file or directory only after the answer, so this change could replace a later one.
-    pub(crate) fn can_end_late(&self) -> bool {
-        matches!(
-            self,
+    /// What it changes, if it is about this inode.
+    fn effect(&self, inode: u64) -> Effect {
+        match *self {
+            Self::Write { arguments, .. } if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0 => {
+                Effect::Background
+            }
+            Self::Release { .. } | Self::ReleaseDir { .. } | Self::Init(_) => Effect::Background,
+            Self::Write { .. }
+            | Self::SetAttr(_)
+            | Self::FAllocate(_)
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. } => Effect::Inode(inode),
+            Self::CopyRange(range) => Effect::Inode(range.nodeid_out),
+            Self::Rename {
+                new_directory: other,
+                ..
+            }
+            | Self::Link { inode: other, .. } => Effect::Names(other),
+            Self::SymLink { .. }
+            | Self::MkNod { .. }
+            | Self::MkDir { .. }
+            | Self::Unlink { .. }
+            | Self::RmDir { .. }
+            | Self::Create { .. }
+            | Self::TmpFile { .. } => Effect::Names(inode),
+            Self::SetLk { .. } => Effect::Lock,
             Self::Lookup { .. }
-                | Self::GetAttr
-                | Self::Statx
-                | Self::Access { .. }
-                | Self::ReadLink
-                | Self::Open { .. }
-                | Self::Read(_)
-                | Self::StatFs
-                | Self::SyncFs
-                | Self::GetXattr { .. }
-                | Self::ListXattr { .. }
-                | Self::OpenDir
-                | Self::ReadDir(_)
-                | Self::ReadDirPlus(_)
-                | Self::GetLk(_)
-                | Self::Seek(_)
-        )
+            | Self::GetAttr
+            | Self::Statx
+            | Self::Access { .. }
+            | Self::ReadLink
+            | Self::Open { .. }
+            | Self::Read(_)
+            | Self::StatFs
+            | Self::SyncFs
+            | Self::GetXattr { .. }
+            | Self::ListXattr { .. }
+            | Self::OpenDir
+            | Self::ReadDir(_)
+            | Self::ReadDirPlus(_)
+            | Self::GetLk(_)
+            | Self::Seek(_)
+            | Self::FSync { .. }
+            | Self::FSyncDir
+            | Self::Flush { .. }
+            | Self::Ioctl { .. } => Effect::Nothing,
+        }
     }
 }
 
@@ -252,6 +293,7 @@ impl<'a> Message<'a> {
             uid: header.uid,
             gid: header.gid,
             thread: header.pid,
+            effect: Effect::Nothing,
         };
         let mut body = Body(body);
         let message = match Code::try_from(header.opcode) {
@@ -261,7 +303,10 @@ impl<'a> Message<'a> {
             Ok(Code::FUSE_NOTIFY_REPLY) => Ok(Self::Retrieved(header.unique)),
             Ok(code) => match body.operation(code) {
                 Ok(Some(operation)) => Ok(Self::Request(Request {
-                    header: about,
+                    header: Header {
+                        effect: operation.effect(about.inode),
+                        ..about
+                    },
                     operation,
                 })),
                 Ok(None) => return Err(Refused::Unknown(about)),

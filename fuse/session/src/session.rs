@@ -21,7 +21,7 @@ use crate::{
     mount::{self, MountOptions},
     notifier::Notifier,
     reply::Reply,
-    request::{Forgotten, Message, Operation, Refused, Request},
+    request::{Forgotten, Header, Message, Operation, Refused, Request},
     write_backs::Marks,
 };
 
@@ -47,37 +47,22 @@ pub trait Handler {
 
     /// The kernel no longer remembers inodes.
     fn forget(&self, forgotten: Forgotten<'_>);
-
-    /// A thread that waits for a reply has got a signal. Without an answer it waits on, even if the
-    /// signal ends its process. The kernel tells only the first signal during a request. This is
-    /// not called for requests that change something: they can only be asked with
-    /// [`Reply::is_interrupted`].
-    fn interrupt(&self, interrupted: Interrupted);
 }
 
-/// A request whose thread has got a signal.
+/// A request that has no answer. Its thread waits on, even if a signal ends its process.
 #[derive(Debug)]
-pub struct Interrupted {
+pub struct Waiter {
     device: Arc<Device>,
-    number: u64,
-    /// The thread. 0 if it is in a PID namespace that this process does not see.
-    pub thread: u32,
+    /// Which request it is.
+    pub header: Header,
 }
 
-impl Interrupted {
-    /// Whether the request has no answer yet.
-    pub fn is_waiting(&self) -> bool {
-        self.device.interrupt(self.number).is_some()
-    }
-
-    /// Answers the request of a program that is being killed, unless it has an answer. Its
-    /// operation may go on.
-    ///
-    /// The error is ENOMEM, which the program never sees. If a lookup gets EINTR, older kernels
-    /// drop the name for all programs.
-    pub fn end(self) {
-        let errno = Errno::NOMEM.raw_os_error();
-        self.device.answer(self.number, errno, &[]);
+impl Waiter {
+    /// Answers with an error, unless it has an answer by now. Its operation goes on, and `kept` is
+    /// dropped when that replies.
+    pub fn answer_early(self, errno: i32, kept: impl Send + 'static) {
+        self.device
+            .answer_early(self.header.number, errno, Box::new(kept));
     }
 }
 
@@ -221,6 +206,18 @@ impl Session {
         self.handle(device, &request.bytes, location, handler);
     }
 
+    /// The requests that have no answer.
+    pub fn waiters(&self) -> Vec<Waiter> {
+        let mut waiters = Vec::new();
+        for device in &self.devices {
+            waiters.extend(device.headers().into_iter().map(|header| Waiter {
+                device: device.clone(),
+                header,
+            }));
+        }
+        waiters
+    }
+
     /// Sends notifications.
     pub fn notifier(&self) -> Notifier {
         Notifier {
@@ -293,27 +290,16 @@ impl Session {
                 return Some(number);
             }
             Ok(Message::Forget(forgotten)) => handler.forget(forgotten),
-            Ok(Message::Interrupt { number }) => self.interrupt(number, handler),
+            Ok(Message::Interrupt { number }) => self.interrupt(number),
             Ok(Message::Retrieved(number)) => self.marks.arrived(number),
             Err(refused) => refuse(device, refused),
         }
         None
     }
 
-    fn interrupt(&self, number: u64, handler: &impl Handler) {
-        let found = self.devices.iter().find_map(|device| {
-            let asker = device.interrupt(number)?;
-            let interrupted = Interrupted {
-                device: device.clone(),
-                number,
-                thread: asker.thread,
-            };
-            Some((interrupted, asker.can_end_late))
-        });
-        match found {
-            Some((interrupted, true)) => return handler.interrupt(interrupted),
-            Some((_, false)) => return,
-            None => {}
+    fn interrupt(&self, number: u64) {
+        if self.devices.iter().any(|device| device.interrupt(number)) {
+            return;
         }
         // The request was answered, or another thread has read it and not noted it yet. This answer
         // makes the kernel send the interrupt again in the second case. Only one device has the

@@ -1,8 +1,8 @@
 //! Operations on open files.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
-use client::FilesetRequest;
+use client::{FilesetRequest, Requester};
 use files::{Access, FileSystem, HandleId, Needs};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
@@ -49,18 +49,21 @@ impl Adapter {
             // If this fails, the time limit of the operation has passed, and the read returns the
             // error.
             let memory = core.files.reserve_read(user, bytes).await;
-            let read = if fills_pages {
-                let read = core.read_pages(file, offset, size, flags, header.thread);
-                read.await
-            } else {
-                let read = core.read(file, offset, size, flags).await;
-                let read = read.map_err(|status| errno::of("read", &status));
-                read.map(|buf| (buf, None))
-            };
-            let (buf, shortening) = match read {
-                Ok(read) => read,
-                Err(errno) => return reply.error(errno),
-            };
+            let read = pin!(async {
+                if fills_pages {
+                    core.read_pages(file, offset, size, flags, header.thread)
+                        .await
+                } else {
+                    let read = core.read(file, offset, size, flags).await;
+                    read.map(|buf| (buf, None))
+                        .map_err(|status| errno::of("read", &status))
+                }
+            });
+            let (buf, shortening) =
+                match Requester::unless_left(read).await.unwrap_or(Err(libc::EIO)) {
+                    Ok(read) => read,
+                    Err(errno) => return reply.error(errno),
+                };
             reply.data(buf.as_deref().unwrap_or_default());
             drop((buf, memory));
             if let Some(shortening) = shortening {
@@ -80,7 +83,7 @@ impl Adapter {
         let (files, offset) = (&self.core.files, arguments.offset);
         let (handle, inode) = (HandleId(arguments.fh), self.inode(header.inode));
         if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0 {
-            return self.write_back(Descriptor { handle, inode }, offset, data, reply);
+            return self.write_back(header, Descriptor { handle, inode }, offset, data, reply);
         }
         let flags = arguments.flags.cast_signed();
         let is_direct = self.core.cache.is_direct(handle);
@@ -260,7 +263,7 @@ impl Adapter {
             return reply.error(Errno::NXIO.raw_os_error());
         }
         let origin = self.core.files.origin(header.number);
-        self.start(origin, "lseek", move |core| async move {
+        self.start(origin, header, "lseek", move |core| async move {
             let found = core.files.seek(&identity, inode, offset, target).await;
             replies::offset(found, reply);
         });

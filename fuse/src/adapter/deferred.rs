@@ -73,6 +73,7 @@ mod tests {
         let (errors, inode) = (DeferredErrors::new(&env), InodeId(5));
         let status = Status::new(StatusCode::Unreachable, "away");
         let [unseen, one, other] = [0, 1, 2].map(|thread| Header {
+            effect: fuse_session::Effect::Nothing,
             number: 1,
             inode: 1,
             uid: 7,

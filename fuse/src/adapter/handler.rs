@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use files::{FileSystem, HandleId, Needs};
-use fuse_session::{Forgotten, Handler, Header, Interrupted, Operation, Reply, Request, abi};
+use fuse_session::{Effect, Forgotten, Handler, Header, Operation, Reply, Request, abi};
 use rustix::io::Errno;
 use types::{id::LockOwner, inode::Inode, usage::Load};
 
@@ -48,25 +48,26 @@ impl Handler for Adapter {
         if follows_lookup && let Some(status) = self.deferred.take(request.header, inode) {
             return reply.error(files::errno(status.code));
         }
-        match self.core.files.until_resumed(inode) {
-            Some(resumed) => {
-                let is_write_back = matches!(
-                    request.operation,
-                    Operation::Write { arguments, .. }
-                        if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0
-                );
-                let pending = match request.operation {
-                    Operation::Write { arguments, data } if !is_write_back => Some(
-                        self.core
-                            .cache
-                            .postpone_write(inode, arguments.offset, data.len()),
-                    ),
-                    _ => None,
-                };
-                self.postpone(message, is_end || is_write_back, pending, reply, resumed);
-            }
-            None => self.handle(request, reply),
+        self.requested.notify_one();
+        let awaited = self.awaited(&request);
+        if awaited.is_empty() {
+            return self.handle(request, reply);
         }
+        let pending = match request.operation {
+            Operation::Write { arguments, data } if request.header.effect != Effect::Background => {
+                Some(
+                    self.core
+                        .cache
+                        .postpone_write(inode, arguments.offset, data.len()),
+                )
+            }
+            _ => None,
+        };
+        self.postpone(&request, message, pending, reply, async {
+            for ready in awaited {
+                ready.await;
+            }
+        });
     }
 
     fn forget(&self, forgotten: Forgotten<'_>) {
@@ -74,16 +75,35 @@ impl Handler for Adapter {
             self.core.cache.forget(self.inode(inode), count);
         }
     }
-
-    fn interrupt(&self, interrupted: Interrupted) {
-        let env = self.core.env();
-        let _context = self.runtime.enter();
-        let watch = interrupts::end_if_killed(env.clone(), interrupted);
-        drop(env.spawn("interrupted", watch));
-    }
 }
 
 impl Adapter {
+    /// What has to be taken over or settled before a request.
+    fn awaited(
+        &self,
+        Request { header, operation }: &Request<'_>,
+    ) -> Vec<impl Future<Output = ()> + use<>> {
+        let own = self.inode(header.inode);
+        let other = match (operation, header.effect) {
+            // These are answered also in an outage (protocol HD5).
+            (Operation::StatFs | Operation::GetAttr | Operation::Statx, _)
+                if own == self.core.top.0 =>
+            {
+                return Vec::new();
+            }
+            (Operation::FSync { .. }, _) => Some(interrupts::ANY_NAME),
+            (_, Effect::Inode(other) | Effect::Names(other)) => {
+                Some(self.inode(other)).filter(|it| *it != own)
+            }
+            _ => None,
+        };
+        other
+            .into_iter()
+            .chain([own])
+            .filter_map(|it| self.core.files.until_resumed(it))
+            .collect()
+    }
+
     pub(super) fn handle(&self, Request { header, operation }: Request<'_>, reply: Reply) {
         match operation {
             Operation::Lookup { name } => self.lookup(header, name, reply),
@@ -325,6 +345,10 @@ impl Adapter {
                 Err(status) => reply.error(errno::of("setlk", &status)),
             }
         };
-        self.spawn("setlk", FileSystem::on_behalf_of(origin, work));
+        self.spawn(
+            "setlk",
+            self.requester(header)
+                .run(FileSystem::on_behalf_of(origin, work)),
+        );
     }
 }

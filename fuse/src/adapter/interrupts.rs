@@ -1,25 +1,37 @@
-//! Requests of programs that are being killed.
+//! Ends the requests of programs that are being killed, and those of a soft mount at their time
+//! limit (protocol HM5, HM6).
 //!
-//! A program cannot end before its request is answered. If the servers do not answer, that takes up
-//! to the time limit of the operation. So the mount answers earlier once the program is being
-//! killed, and the operation goes on by itself.
-//!
-//! This applies only to requests that change nothing. **Otherwise data could be lost**: a later
-//! program could write to the file, and the write of the killed program would come after that.
+//! A program cannot end before its request is answered, and the kernel does not report each signal.
+//! So the mount looks at the threads that wait, and answers early. The operation then ends as soon
+//! as it can. **Until then, later requests wait if it changes something.** Otherwise the write of a
+//! killed program could come after that of a later one.
 //!
 //! Other signals do not end a request, except when it waits for a lock: few programs expect that
 //! open(2) or stat(2) fail with EINTR, and many get signals all the time, for example from timers.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use common::env::Env;
-use fuse_session::Interrupted;
+use client::Departure;
+use files::{HeldBack, PageCache};
+use fuse_session::{Effect, Header, Session, Waiter};
+use tokio::runtime::Handle;
+use types::id::InodeId;
 
-use crate::kernel::threads;
+use super::Adapter;
+use crate::{core::Core, kernel::threads};
 
-/// How long an operation may still take after its program was killed. Almost all operations end
-/// within this time.
-const GRACE: Duration = Duration::from_secs(1);
+/// The time between two looks at the requests.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The same just after an early answer, because a dying process closes its files one by one.
+const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// Requests that change nothing end by themselves at their time limit, with a better error.
+const OWN_END: Duration = Duration::from_secs(2);
+/// Is held back with each change of names. It may replace or remove a file that is being synced.
+pub(super) const ANY_NAME: InodeId = InodeId(u64::MAX);
 
 /// The signals that end a process with a core dump by default, as a mask: QUIT, ILL, TRAP, ABRT,
 /// BUS, FPE, SEGV, XCPU, XFSZ and SYS.
@@ -45,25 +57,142 @@ const fn mask(signals: &[i32]) -> u64 {
     mask
 }
 
-/// Waits until a request is answered, and answers it when its program is being killed.
-pub(super) async fn end_if_killed(env: Env, interrupted: Interrupted) {
-    loop {
-        env.sleep(GRACE).await;
-        if !interrupted.is_waiting() {
-            return;
-        }
-        let thread = interrupted.thread;
-        let status = env.blocking(move || threads::status(thread)).await;
-        // The status of a thread in another PID namespace cannot be read. Its request ends at the
-        // time limit.
-        if is_killed(&status) {
-            tracing::debug!(
-                thread = interrupted.thread,
-                "a program was killed during a request"
-            );
-            return interrupted.end();
+/// An operation that goes on after its answer.
+struct Abandoned {
+    core: Arc<Core>,
+    header: Header,
+    _held_back: Vec<HeldBack>,
+    _left: Departure,
+    runtime: Handle,
+}
+
+impl Drop for Abandoned {
+    fn drop(&mut self) {
+        // The change may have run, and the kernel was told that it has failed.
+        if let Effect::Inode(number) = self.header.effect {
+            let (core, user, _context) = (self.core.clone(), self.header.uid, self.runtime.enter());
+            let invalidate =
+                async move { core.cache.invalidate(user, core.top.inode(number)).await };
+            drop(self.core.env().spawn("invalidate", invalidate));
         }
     }
+}
+
+impl Adapter {
+    /// Answers a request, and tells its operation.
+    pub(crate) fn abandon(&self, waiter: Waiter, errno: i32) {
+        let (header, own) = (waiter.header, self.inode(waiter.header.inode));
+        let changed = match header.effect {
+            Effect::Background => return,
+            Effect::Nothing => vec![],
+            Effect::Lock => vec![own],
+            Effect::Inode(number) => vec![self.inode(number)],
+            Effect::Names(other) => vec![own, self.inode(other), ANY_NAME],
+        };
+        let abandoned = Abandoned {
+            _held_back: changed
+                .into_iter()
+                .map(|it| self.core.files.hold_back(it))
+                .collect(),
+            _left: self.departures.leave(header.number),
+            core: self.core.clone(),
+            runtime: self.runtime.clone(),
+            header,
+        };
+        waiter.answer_early(errno, abandoned);
+    }
+
+    /// Watches the requests, until this is dropped.
+    pub(crate) async fn watch(&self, session: &Session) {
+        let env = self.core.env();
+        let (mut seen, mut dying) = (BTreeMap::new(), BTreeMap::new());
+        loop {
+            if seen.is_empty() {
+                self.requested.notified().await;
+            }
+            env.sleep(if dying.is_empty() {
+                LOOK_EVERY
+            } else {
+                LOOK_AGAIN
+            })
+            .await;
+            let (mut waiters, now) = (session.waiters(), env.now());
+            dying.retain(|_, answered| now < *answered + LOOK_EVERY);
+            // When each request was first seen, and when its thread was last looked at.
+            seen = waiters
+                .iter()
+                .map(|it| {
+                    (
+                        it.header.number,
+                        seen.remove(&it.header.number).unwrap_or((now, now)),
+                    )
+                })
+                .collect();
+            waiters.retain(|Waiter { header, .. }| {
+                header.effect != Effect::Background
+                    && (now >= seen[&header.number].1 + LOOK_EVERY
+                        || dying.contains_key(&header.thread))
+            });
+            if waiters.is_empty() {
+                continue;
+            }
+            let threads = BTreeSet::from_iter(waiters.iter().map(|it| it.header.thread));
+            let fates = env
+                .blocking(move || {
+                    BTreeMap::from_iter(threads.into_iter().map(|it| (it, is_dying(it))))
+                })
+                .await;
+            for waiter in waiters {
+                let Header {
+                    number,
+                    thread,
+                    effect,
+                    ..
+                } = waiter.header;
+                let first = seen[&number].0;
+                seen.insert(number, (first, now));
+                let limit = self.time_limit(fates[&thread].is_none())
+                    + OWN_END * u32::from(effect == Effect::Nothing);
+                if fates[&thread] == Some(true) {
+                    dying.insert(thread, now);
+                    // The program never sees it. If a lookup gets EINTR, older kernels drop the name.
+                    self.abandon(waiter, libc::ENOMEM);
+                } else if now >= first + limit && effect != Effect::Lock {
+                    tracing::warn!(
+                        inode = waiter.header.inode,
+                        thread,
+                        ?limit,
+                        "a request has reached its time limit, and fails"
+                    );
+                    self.abandon(waiter, libc::EIO);
+                }
+            }
+        }
+    }
+}
+
+/// Whether a signal ends a thread. `None` if the thread cannot be seen. Blocks.
+fn is_dying(thread: u32) -> Option<bool> {
+    let status = threads::status(thread);
+    if status.is_empty() {
+        return (!threads::is_hidden(thread)).then_some(false);
+    }
+    // A thread that closes its files at its end has no memory any more. The `stat` of any other can
+    // wait for a program that starts from this mount.
+    let exit_code = || {
+        let stat = std::fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
+        // Field 52 of proc_pid_stat(5).
+        stat.rsplit_once(") ")?
+            .1
+            .split_whitespace()
+            .nth(49)?
+            .parse::<i32>()
+            .ok()
+    };
+    Some(
+        is_killed(&status)
+            || !status.contains("\nVmSize:") && exit_code().is_some_and(|it| libc::WIFSIGNALED(it)),
+    )
 }
 
 /// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use common::buf::RegisteredBuf;
-use discovery::OPERATION_LIMIT;
 use types::{
     id::InodeId,
     status::{Status, StatusCode},
@@ -46,7 +45,7 @@ impl Core {
         // Such a write can wait for the chains as long as any operation. No other one begins while
         // this read has the pages.
         while self.cache.has_pending_write(file.inode, &range) {
-            if self.env().now() >= received + OPERATION_LIMIT {
+            if self.env().now() >= received + self.files.time_limit() {
                 let message = "a write of the same bytes still waits for its chains";
                 let status = Status::new(StatusCode::DeadlineExceeded, message);
                 return Err(errno::of("read", &status));

@@ -145,7 +145,7 @@ pub(crate) fn status(thread: u32) -> String {
 
 /// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides
 /// those of other users.
-fn is_hidden(thread: u32) -> bool {
+pub(crate) fn is_hidden(thread: u32) -> bool {
     let exists = |id| rustix::process::test_kill_process(id) != Err(Errno::SRCH);
     Pid::from_raw(thread.cast_signed().max(0))
         .is_none_or(|id| status(thread).is_empty() && exists(id))

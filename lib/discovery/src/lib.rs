@@ -28,7 +28,7 @@ pub use crate::{
     mgmtd::{MgmtdClient, is_for_another_member},
     principals::follow_principals,
     prober::Prober,
-    retry::{Retries, RetryState, is_for_another_replica, is_silence},
+    retry::{Retries, RetryState, is_for_another_replica, is_outage, is_silence},
     routing_cache::{LongWait, RoutingCache},
     session_clock::SessionClock,
 };

@@ -17,6 +17,7 @@ use common::{
 };
 use types::{
     status::{Detail, Retry, Status, StatusCode},
+    timeouts::{OPERATION_LIMIT, SEND_LIMIT, is_unlimited},
     version::RoutingVersion,
 };
 
@@ -73,6 +74,28 @@ pub fn is_silence(code: StatusCode) -> bool {
         code,
         StatusCode::DeadlineExceeded | StatusCode::Unreachable | StatusCode::Cancelled
     )
+}
+
+/// Whether this is silence or "not now", for which a hard mount waits without a limit (protocol HM2).
+pub fn is_outage(code: StatusCode) -> bool {
+    use StatusCode as C;
+    const NOT_NOW: [C; 14] = [
+        C::Overloaded,
+        C::NotReady,
+        C::NotLeader,
+        C::NoQuorum,
+        C::ChainVersionMismatch,
+        C::WrongRole,
+        C::LeaseExpired,
+        C::UnknownTarget,
+        C::DiskFailed,
+        C::ChannelBusy,
+        C::Recalling,
+        C::InProgress,
+        C::TransactionConflict,
+        C::StoreFailed,
+    ];
+    is_silence(code) || NOT_NOW.contains(&code)
 }
 
 /// Whether a read that failed with this code may succeed at once at another replica of the chain.
@@ -133,6 +156,7 @@ fn cause(code: StatusCode) -> Cause {
         C::TransactionConflict | C::StoreFailed | C::TransactionTooLarge => Cause::Other,
         C::BucketRefused | C::BucketUnavailable | C::InProgress | C::ChainAway => Cause::Other,
         C::Sealed | C::LayerGone => Cause::Request,
+        C::Evicted | C::Abandoned => Cause::Other,
     }
 }
 
@@ -153,6 +177,10 @@ pub struct RetryState {
     backoff: Backoff,
     /// The last failure other than a timeout.
     cause: Option<Status>,
+    /// Since when the failures have not been those of an outage.
+    refused: Option<Instant>,
+    /// For how long these are repeated if the operation has no time limit.
+    refusal_limit: Duration,
     /// Set after `WARN_AFTER`.
     wait: Option<Arc<LongWait>>,
 }
@@ -171,6 +199,8 @@ impl<'a> Retries<'a> {
             deadline,
             backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
             cause: None,
+            refused: None,
+            refusal_limit: OPERATION_LIMIT,
             wait: None,
         };
         Self::resume(env, routing, state)
@@ -183,6 +213,11 @@ impl<'a> Retries<'a> {
             routing,
             state,
         }
+    }
+
+    /// For data that its program cannot write again, and that is therefore kept for longer.
+    pub fn keep_buffered(&mut self) {
+        self.state.refusal_limit = SEND_LIMIT;
     }
 
     /// What the next retry of the operation needs.
@@ -226,11 +261,17 @@ impl<'a> Retries<'a> {
         if next == Next::GiveUp {
             return Err(status);
         }
-        let limit = match status.code {
-            StatusCode::NotListed => self.state.deadline.min(self.state.started + LISTED_LIMIT),
-            _ => self.state.deadline,
+        let (state, now) = (&mut self.state, self.env.now());
+        state.refused = (!is_outage(status.code)).then(|| state.refused.unwrap_or(now));
+        let is_hard = is_unlimited(state.deadline.saturating_duration_since(state.started));
+        let limit = match (status.code, state.refused.filter(|_| is_hard)) {
+            (StatusCode::NotListed, since) => state
+                .deadline
+                .min(since.unwrap_or(state.started) + LISTED_LIMIT),
+            (_, Some(since)) => since + state.refusal_limit,
+            (_, None) => state.deadline,
         };
-        if self.env.now() >= limit {
+        if now >= limit {
             return Err(self.expired(status));
         }
         metrics::retried(self.state.operation, status.code);
@@ -315,6 +356,7 @@ fn is_cured_by_newer_map(status: &Status, used: RoutingVersion) -> bool {
         | Detail::Cacheable
         | Detail::Evicting
         | Detail::InDataSet
+        | Detail::NotSent
         | Detail::NeedsCopy(_) => true,
     }
 }

@@ -2,6 +2,9 @@
 //! has not renewed its session with the manager for some time (protocol M7). A client that was cut
 //! off must stop to rely on them earlier, without an answer from any server.
 //!
+//! A library then takes its locks as lost. A mount is *in doubt*, and asks the metadata server when
+//! it has a session again (protocol HM4).
+//!
 //! All times are those of `Env::now_with_suspends`, because the servers go on while the machine of
 //! the client is suspended.
 
@@ -16,8 +19,13 @@ pub struct SessionClock(Mutex<Renewals>);
 struct Renewals {
     /// When the last renewal was sent that succeeded. `None` if this client has no session.
     renewed: Option<Instant>,
-    /// How many times a renewal came too late.
+    /// How many times the locks were found to be gone.
     losses: u64,
+    /// How many times a renewal came too late, and of how many of them the result is known.
+    late: u64,
+    resolved: u64,
+    /// Whether this client asks before it takes its locks as lost.
+    asks: bool,
 }
 
 impl Renewals {
@@ -42,7 +50,7 @@ impl SessionClock {
     /// Notes that a renewal has succeeded that was sent at `sent`.
     pub fn renewed(&self, sent: Instant) {
         let mut state = self.0.lock();
-        state.losses += u64::from(state.has_ended(sent));
+        state.late += u64::from(state.has_ended(sent));
         state.renewed = state.renewed.max(Some(sent));
     }
 
@@ -50,7 +58,41 @@ impl SessionClock {
     /// number was smaller is not locked any more.
     pub fn losses(&self, now: Instant) -> u64 {
         let state = self.0.lock();
-        state.losses + u64::from(state.has_ended(now))
+        if state.asks {
+            return state.losses;
+        }
+        state.losses + state.late + u64::from(state.has_ended(now))
+    }
+
+    /// From now on, only `resolve` counts losses.
+    pub fn ask_before_losses(&self) {
+        self.0.lock().asks = true;
+    }
+
+    /// `None` while the locks are in doubt. Otherwise a number that changes with each doubt.
+    pub fn certain(&self, now: Instant) -> Option<u64> {
+        let state = self.0.lock();
+        (!state.asks || state.late == state.resolved && !state.has_ended(now))
+            .then_some(state.resolved)
+    }
+
+    /// The number of a doubt that a server can resolve now, because there is a session again.
+    pub fn doubt(&self, now: Instant) -> Option<u64> {
+        let state = self.0.lock();
+        (state.asks && state.late > state.resolved && !state.has_ended(now)).then_some(state.late)
+    }
+
+    /// Takes the answer to that doubt.
+    pub fn resolve(&self, doubt: u64, are_lost: bool) {
+        let mut state = self.0.lock();
+        state.resolved = doubt;
+        state.losses += u64::from(are_lost);
+    }
+
+    /// The `losses` for `resume`. `None` if the next process has to find the renewal late too.
+    pub fn to_keep(&self) -> Option<u64> {
+        let state = self.0.lock();
+        (state.late == state.resolved).then_some(state.losses)
     }
 
     /// When the locks end if the session is not renewed before.

@@ -31,7 +31,7 @@ use types::{
     envelope::{ReplyFields, RequestFields},
     id::{ClientId, ClusterId, RequestId},
     rpc::{Caller, Rpc},
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
     user::Identity,
 };
 
@@ -447,7 +447,10 @@ impl Endpoint {
         } else {
             match self.0.pool.get(&peer, longest, outgoing.deadline).await {
                 Ok(connection) => self.send_on(&*connection, outgoing).await,
-                Err(status) => RawReply::unsent(status, outgoing.bulk.destinations),
+                Err(status) => RawReply::unsent(
+                    status.with_detail(Detail::NotSent),
+                    outgoing.bulk.destinations,
+                ),
             }
         };
         match &reply.result {
@@ -557,7 +560,7 @@ impl Endpoint {
         handler: Arc<dyn Handler>,
         shutdown: ShutdownSignal,
     ) -> Result<Server, ServeError> {
-        let accept = server::dispatch(&self.0.env, handler);
+        let accept = server::dispatch(&self.0.env, handler, self.protection().cloned());
         if let Some(name) = listen.strip_prefix("mem://") {
             let Some(network) = &self.0.transports.mem else {
                 let address = listen.to_owned();

@@ -22,6 +22,7 @@ pub mod protection;
 mod buf;
 mod cluster_mark;
 mod connection;
+mod fence;
 mod frame;
 mod metrics;
 mod paths;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use common::env::{Env, Instant};
 use futures::future::join_all;
-use types::status::Status;
+use types::{id::ClientId, status::Status};
 
 use crate::{
     buf::Bulk,
@@ -47,6 +47,26 @@ pub async fn release(
 ) -> Result<String, Status> {
     endpoint
         .ask::<Release>(address, &endpoint.own_caller(), &(), deadline)
+        .await
+}
+
+/// Asks a server whether it refuses these clients, and has ended all their requests.
+///
+/// # Errors
+/// When the server cannot be reached, or does not answer in time.
+pub async fn has_evicted(
+    endpoint: &Endpoint,
+    address: &str,
+    clients: &[ClientId],
+    deadline: Instant,
+) -> Result<bool, Status> {
+    endpoint
+        .ask::<crate::rpc::probe::HasEvicted>(
+            address,
+            &endpoint.own_caller(),
+            &clients.to_vec(),
+            deadline,
+        )
         .await
 }
 

@@ -51,7 +51,10 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::capabilities::{Limited, Secrets};
+use crate::{
+    capabilities::{Limited, Secrets},
+    fence::Fence,
+};
 
 /// What precedes the 32 bytes of a secret key in its standard form (PKCS #8, RFC 8410).
 const SECRET_PREFIX: [u8; 16] = [
@@ -259,6 +262,7 @@ struct Own {
 
 struct Keys {
     own: RwLock<Option<Arc<Own>>>,
+    fence: RwLock<Arc<Fence>>,
     /// How many keys this process has had.
     key_count: AtomicU64,
     /// The key of this process, if the list says that it is to be replaced.
@@ -294,6 +298,7 @@ impl Protection {
     pub fn without_key(afterwards: Afterwards) -> Self {
         Self(Arc::new(Keys {
             own: RwLock::default(),
+            fence: RwLock::default(),
             key_count: AtomicU64::new(0),
             outdated: watch::Sender::default(),
             known: watch::Sender::default(),
@@ -370,10 +375,15 @@ impl Protection {
 
     /// Like `set_principals`, for a list with a version, which the server confirms to the manager.
     pub fn set_list(&self, list: PrincipalList) {
+        Fence::replace(&mut self.0.fence.write(), list.evicted);
         self.set_principals(list.principals, list.grants);
         self.0.version.store(list.version.0, Ordering::Release);
         let own = self.own_key().filter(|key| list.renewing.contains(key));
         self.0.outdated.send_replace(own);
+    }
+
+    pub(crate) fn fence(&self) -> Arc<Fence> {
+        self.0.fence.read().clone()
     }
 
     /// Waits until the list says that the present key of this server is to be replaced.

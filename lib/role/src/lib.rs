@@ -13,6 +13,7 @@ mod advertised;
 mod claim;
 mod data_disk;
 mod error;
+mod fair;
 mod heartbeat;
 mod key;
 mod key_store;
@@ -32,6 +33,7 @@ pub use crate::{
     claim::{ClaimStep, Claimant, Directory, NodeClaim},
     data_disk::DataDisk,
     error::StartError,
+    fair::{FairQueue, OPERATION_COST, Turn},
     heartbeat::Reporter,
     key::{read_key, read_or_make_key, sync_name},
     key_store::KeyStore,

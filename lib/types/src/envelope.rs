@@ -9,6 +9,7 @@ use crate::{capability::Capability, codec, extension::Extensions, id::InodeId, l
 
 /// The end of each `Caller`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct RequestFields {
     /// For a metadata server: the client's term. Only in this term does it get leases
     /// (protocol UN4).
@@ -24,6 +25,11 @@ pub struct RequestFields {
     pub client_verifies: bool,
     /// In a read of chunks: a bit for each range whose layer is frozen (protocol LY9).
     pub frozen: Option<Box<[u64; 4]>>,
+    /// For a metadata server: the seconds since the first attempt that may have run (protocol HM3).
+    pub age_s: u32,
+    /// For a metadata server: the program has ended. The request must not run any more, and only
+    /// asks whether it has run (protocol HM6).
+    pub is_cancelled: bool,
     /// The fields of later releases.
     pub extensions: Extensions,
 }

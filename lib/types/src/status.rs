@@ -80,6 +80,11 @@ status_codes! {
     /// The server does not accept the key of the caller. It may not have the newest list of keys
     /// yet, so this is retried for some seconds.
     NotListed = 11, LATER;
+    /// EIO: an operator has evicted the client (protocol FA4).
+    Evicted = 12, Retry::Never;
+    /// EIO: the request is not carried out any more, because its program has ended, or because it is
+    /// too old to tell whether it has run (protocol HM3, HM6).
+    Abandoned = 13, Retry::Never;
 
     // 100..199: mgmtd.
     /// This manager is not the leader. The detail has the leader's address if it is known.
@@ -248,6 +253,8 @@ pub enum Detail {
     /// With `ReadOnly`: this file of a data set can be changed when a mover has replaced it by a
     /// copy (protocol DS24).
     NeedsCopy(crate::id::InodeId),
+    /// There was no connection, so this attempt has not left the caller. No server answers this.
+    NotSent,
 }
 
 /// Whether a failed request has changed anything. The third outcome, done, is a reply without a
@@ -312,6 +319,24 @@ impl Status {
         self.outcome == Outcome::Refused
             && self.code != StatusCode::Internal
             && self.retry() == Retry::Never
+    }
+
+    /// What an evicted client is told.
+    pub fn evicted() -> Self {
+        Self::new(
+            StatusCode::Evicted,
+            "an operator has evicted this client; mount again, or start the program again",
+        )
+        .refused()
+    }
+
+    /// The end of a request whose program no longer waits.
+    pub fn abandoned() -> Self {
+        Self::new(
+            StatusCode::Abandoned,
+            "the program no longer waits for this request",
+        )
+        .refused()
     }
 
     /// Adds a detail.

@@ -24,6 +24,14 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 pub const SESSION_RENEWAL: Duration = Duration::from_secs(10);
 /// How long an operation is retried by default before it fails (protocol F3).
 pub const OPERATION_LIMIT: Duration = Duration::from_secs(60);
+/// The time limit of an operation that waits through any outage (protocol HM1): ten years.
+pub const NO_LIMIT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// Whether an operation with so much time left has `NO_LIMIT`.
+pub fn is_unlimited(left: Duration) -> bool {
+    left > NO_LIMIT / 2
+}
+
 /// A client asks another metadata server after this long without an answer. A truncate may have to
 /// remove many chunks first.
 pub const META_ATTEMPT_LIMIT: Duration = Duration::from_secs(10);

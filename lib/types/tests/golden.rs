@@ -318,6 +318,7 @@ fn storage_messages() {
     );
     on_the_wire(
         &storage::ForwardRequest {
+            sharer: types::user::Sharer::Background,
             chain: ChainId(1),
             chain_version: ChainVersion(2),
             from: TargetId(11),

@@ -14,25 +14,32 @@ use common::{
 };
 use futures::{StreamExt, stream};
 use kv::{KeyRange, Kv as _, RangeOptions, ReadMode, transact};
+use net::Router;
 use types::{
-    id::ClientId,
+    id::{ClientId, InodeId},
     lock::OwnedLocks,
+    rpc::meta::{ListHeld, ReleaseHeld, RenewLocks},
     session::{CLIENT_GONE_AFTER, FileSession},
-    timeouts::{OPERATION_LIMIT, STALL_MAX, exceeds},
+    status::{Status, StatusCode},
+    timeouts::{STALL_MAX, exceeds},
 };
 
 use crate::{
     error::MetaError,
     metrics,
     service::{Namespace, duty},
-    store::{self, lock::LockHolder},
+    store::{
+        self,
+        idempotency::{CLOCK_MARGIN, YOUNG},
+        lock::LockHolder,
+    },
 };
 
 /// How often sessions are compared with the manager's list of clients.
 const SESSIONS_EVERY: Duration = Duration::from_secs(20);
 /// How long the result of a client's last change is kept.
 pub const RESULT_KEPT: Duration = Duration::from_secs(30 * 60);
-const _: () = assert!(exceeds(RESULT_KEPT, &[OPERATION_LIMIT, STALL_MAX]));
+const _: () = assert!(exceeds(RESULT_KEPT, &[YOUNG, CLOCK_MARGIN, STALL_MAX]));
 /// How often results are pruned. Each time all of them are read.
 const RESULTS_EVERY: Duration = Duration::from_secs(10 * 60);
 /// Records per transaction.
@@ -96,6 +103,13 @@ impl SessionPruner {
             return Ok(());
         }
         let env = &self.namespace.env;
+        let renewals = self
+            .namespace
+            .kv
+            .begin()
+            .get(&store::lock::RENEWALS, ReadMode::Snapshot)
+            .await?
+            .map(|it| it.to_vec());
         let alive = self
             .namespace
             .cluster
@@ -116,12 +130,50 @@ impl SessionPruner {
             let since = self.missing.get(&held.client());
             since.is_some_and(|since| now.duration_since(*since) >= CLIENT_GONE_AFTER)
         };
-        let lost = held.into_iter().filter(is_lost);
+        let lost = held.into_iter().filter(is_lost).collect();
+        self.release(lost, Some(renewals.unwrap_or_default())).await
+    }
+
+    /// The files that these clients have locked, or have open for writing.
+    pub(crate) async fn files_of(&self, clients: &[ClientId]) -> Result<Vec<InodeId>, MetaError> {
+        let held = self
+            .held()
+            .await?
+            .into_iter()
+            .filter(|it| clients.contains(&it.client()));
+        let files = held.map(|it| match it {
+            SessionOrLocks::Session(session) => session.inode,
+            SessionOrLocks::Locks(holder) => holder.inode,
+        });
+        Ok(BTreeSet::from_iter(files).into_iter().collect())
+    }
+
+    /// Ends all rights of clients that no server accepts any more (protocol FA4).
+    pub(crate) async fn evict(mut self, clients: &[ClientId]) -> Result<(), MetaError> {
+        self.namespace.leases.end_write_leases(clients);
+        let held = self
+            .held()
+            .await?
+            .into_iter()
+            .filter(|it| clients.contains(&it.client()));
+        // Sessions first, so that the next holder of a lock sees the final length.
+        let (sessions, locks) = held.partition(|it| matches!(it, SessionOrLocks::Session(_)));
+        self.release(sessions, None)
+            .await
+            .and(self.release(locks, None).await)
+    }
+
+    /// With `renewals`, locks stay if a client has renewed its own since that was read.
+    async fn release(
+        &mut self,
+        lost: Vec<SessionOrLocks>,
+        renewals: Option<Vec<u8>>,
+    ) -> Result<(), MetaError> {
         // A file with unavailable chains takes long. It does not delay the others.
-        let ends = lost.map(|held| async {
+        let ends = lost.into_iter().map(|held| async {
             match held {
                 SessionOrLocks::Session(session) => self.end(&session).await,
-                SessionOrLocks::Locks(holder) => self.unlock(holder).await,
+                SessionOrLocks::Locks(holder) => self.unlock(holder, renewals.as_deref()).await,
             }
         });
         let mut ends = stream::iter(ends).buffer_unordered(REMOVED_AT_ONCE);
@@ -135,11 +187,19 @@ impl SessionPruner {
         result
     }
 
-    async fn unlock(&self, holder: LockHolder) -> Result<(), MetaError> {
+    async fn unlock(&self, holder: LockHolder, renewals: Option<&[u8]>) -> Result<(), MetaError> {
         let namespace = &self.namespace;
         let deadline = namespace.env.now() + CALL_TIME;
         transact(&namespace.env, &namespace.kv, deadline, |txn| {
             Box::pin(async move {
+                let present = txn
+                    .get(&store::lock::RENEWALS, ReadMode::Serializable)
+                    .await?;
+                if renewals.is_some_and(|it| it != present.as_deref().unwrap_or_default()) {
+                    return Err(MetaError::InProgress {
+                        what: "a client has just returned",
+                    });
+                }
                 store::lock::store(txn, holder, &OwnedLocks::default());
                 Ok::<_, MetaError>(())
             })
@@ -227,6 +287,30 @@ impl Worker for SessionPruner {
     }
 }
 
+/// Routes the requests about the rights of clients that were away or are evicted.
+pub(crate) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
+    Router::with_state(namespace)
+        .on::<ListHeld, _>(async |namespace, clients, _| {
+            Ok(SessionPruner::new(namespace).files_of(&clients).await?)
+        })
+        .on::<ReleaseHeld, _>(async |namespace, clients, incoming| {
+            if !incoming.has_evicted(&clients) {
+                return Err(Status::new(
+                    StatusCode::NotReady,
+                    "this server still accepts the client",
+                ));
+            }
+            Ok(SessionPruner::new(namespace).evict(&clients).await?)
+        })
+        .on::<RenewLocks, _>(async |namespace, locks, incoming| {
+            let (client, locks) = (incoming.caller.client, &locks);
+            let renewed = transact(&namespace.env, &namespace.kv, incoming.deadline, |txn| {
+                Box::pin(store::lock::renew(txn, client, locks))
+            });
+            Ok(renewed.await?)
+        })
+}
+
 /// The background worker that removes old results.
 #[derive(Debug)]
 pub struct ResultPruner {
@@ -234,6 +318,8 @@ pub struct ResultPruner {
     /// The keys that this round has not read yet.
     rest: Option<KeyRange>,
     removed: usize,
+    /// Since when this server serves without a break, and when that was last seen.
+    serving: Option<(Instant, Instant)>,
 }
 
 impl ResultPruner {
@@ -243,6 +329,7 @@ impl ResultPruner {
             namespace,
             rest: None,
             removed: 0,
+            serving: None,
         }
     }
 
@@ -279,10 +366,29 @@ impl Worker for ResultPruner {
     }
 
     async fn step(&mut self) -> Next {
+        // Clients that have waited through an outage first get the time to ask for their results.
+        let now = self.namespace.env.now_with_suspends();
+        let unbroken = self
+            .serving
+            .filter(|(_, seen)| now < *seen + RESULTS_EVERY + 3 * CALL_TIME);
+        let is_reached = self
+            .namespace
+            .cluster
+            .clients(self.namespace.env.now() + CALL_TIME)
+            .await
+            .is_ok();
+        let since = unbroken
+            .filter(|_| is_reached)
+            .map_or(now, |(since, _)| since);
+        self.serving = Some((since, now));
+        if now < since + RESULT_KEPT {
+            return Next::Wait(RESULTS_EVERY);
+        }
         match self.prune().await {
             Ok(_) if self.rest.is_some() => Next::Again,
             Ok(_) => Next::Wait(RESULTS_EVERY),
             Err(error) => {
+                self.serving = None;
                 tracing::info!(%error, "cannot remove old results now, will retry");
                 Next::Wait(RESULTS_EVERY)
             }

@@ -188,6 +188,15 @@ impl LeaseServer {
         }
     }
 
+    /// Ends the write leases of evicted clients, whose terms are over.
+    pub(crate) fn end_write_leases(&self, clients: &[ClientId]) {
+        let mut table = self.table.lock();
+        table.writers.end_all(|it| clients.contains(&it));
+        for client in clients {
+            table.earlier.forget(*client);
+        }
+    }
+
     /// Stores that all clients of this server besides these have given up their leases, so that the
     /// next server need not wait for them.
     pub(crate) async fn note_ended(

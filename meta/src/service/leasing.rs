@@ -1,10 +1,11 @@
 //! Answers requests of clients that have leases, and renews these (protocol LE1 to LE8).
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{cell::Cell, pin::pin, sync::Arc, time::Duration};
 
 use common::env::Instant;
 use kv::Kv as _;
 use net::{Incoming, Router};
+use role::OPERATION_COST;
 use types::{
     codec::encode_body,
     envelope::{ReplyFields, ReplyLease, encode_reply},
@@ -150,9 +151,34 @@ impl Drop for NewWriteLease<'_> {
 }
 
 impl Namespace {
+    /// Answers a request when it is the turn of its user (protocol FA1).
+    pub(super) async fn answer(
+        &self,
+        incoming: &Incoming,
+        call: &mut dyn Call,
+    ) -> Result<Vec<u8>, Status> {
+        /// A request that takes longer waits for a recall or a chain, and leaves its place to others.
+        const TURN_MAX: Duration = Duration::from_millis(100);
+        let turn = self
+            .queue
+            .enter(
+                &self.env,
+                incoming.sharer(),
+                incoming.caller.client,
+                OPERATION_COST,
+            )
+            .await;
+        let mut answer = pin!(self.answer_now(incoming, call));
+        if let Ok(answered) = self.env.timeout(TURN_MAX, &mut answer).await {
+            return answered;
+        }
+        drop(turn);
+        answer.await
+    }
+
     /// Answers a request, and tells the client whether it may keep what the response says
     /// (protocol LE3).
-    pub(super) async fn answer(
+    async fn answer_now(
         &self,
         incoming: &Incoming,
         call: &mut dyn Call,

@@ -4,19 +4,28 @@
 //! A client has one request under way in each channel, so one result per channel is enough (ADR
 //! 0012). A failure is stored only if another attempt of the request may still be under way.
 
+use std::time::Duration;
+
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
     codec::{self, DecodeError, Versioned},
     id::{ChannelId, ClientId, RequestId},
     rpc::{Caller, Rpc},
-    status::Status,
+    status::{Status, StatusCode},
 };
 
 use super::decode;
-use crate::error::MetaError;
+use crate::{error::MetaError, store::counters::number};
 
 pub(super) const PREFIX: [u8; 4] = *b"ANSW";
+
+/// The key of the time of the newest result that was removed: a little-endian number of 8 bytes.
+pub(super) const DROPPED: [u8; 4] = *b"ANDR";
+/// The result of a younger request has not been removed.
+pub(crate) const YOUNG: Duration = Duration::from_secs(20 * 60);
+/// How much the clocks of the servers may differ.
+pub(crate) const CLOCK_MARGIN: Duration = Duration::from_secs(5 * 60);
 
 /// Stands for the method if the response is the `Status` of a failure.
 const FAILED: u16 = 0;
@@ -78,6 +87,29 @@ pub async fn replay(
         });
     }
     Ok(Some(answer.response))
+}
+
+/// Checks that a request without a stored result may run (protocol HM3, HM6).
+pub(crate) async fn check_new(
+    txn: &mut dyn Transaction,
+    caller: &Caller,
+    now_ns: u64,
+) -> Result<(), MetaError> {
+    let age_s = u64::from(caller.fields.age_s);
+    if age_s >= YOUNG.as_secs()
+        && let Some(dropped) = txn.get(&DROPPED, ReadMode::Serializable).await?
+        && number(&DROPPED, &dropped)?
+            >= now_ns.saturating_sub((age_s + CLOCK_MARGIN.as_secs()) * 1_000_000_000)
+    {
+        let why = format!(
+            "the request was first sent {age_s} s ago, and the server no longer knows whether it has run"
+        );
+        return Err(Status::new(StatusCode::Abandoned, why).into());
+    }
+    if caller.fields.is_cancelled {
+        return Err(Status::abandoned().into());
+    }
+    Ok(())
 }
 
 /// Decodes what `replay` has returned.
@@ -171,7 +203,7 @@ pub async fn prune(
             // Another release stored it, and its servers will prune it.
             Err(DecodeError::Version { .. }) => continue,
             Err(error) => tracing::warn!(%error, "removing a damaged stored result"),
-            Ok(_old) => {}
+            Ok(old) => txn.atomic_max(&DROPPED, old.stored_ns),
         }
         // The client may be storing its next result at this moment.
         txn.add_read_conflict(KeyRange::single(key));

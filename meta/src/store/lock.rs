@@ -13,6 +13,9 @@ use crate::error::MetaError;
 
 pub(super) const PREFIX: [u8; 4] = *b"LOCK";
 
+/// The key of a number that changes whenever a client renews its locks (protocol HM4).
+pub(crate) const RENEWALS: [u8; 4] = *b"LKRN";
+
 /// The owner of locks on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockHolder {
@@ -81,6 +84,28 @@ pub fn store(txn: &mut dyn Transaction, holder: LockHolder, locks: &OwnedLocks) 
         [] => txn.clear(&holder.key()),
         [..] => txn.set(&holder.key(), &codec::encode(locks)),
     }
+}
+
+/// Keeps a server from releasing these locks on the grounds of what it has read before. Returns
+/// those that are gone.
+pub async fn renew(
+    txn: &mut dyn Transaction,
+    client: ClientId,
+    locks: &[(InodeId, LockOwner)],
+) -> Result<Vec<(InodeId, LockOwner)>, MetaError> {
+    let mut gone = Vec::new();
+    for &(inode, owner) in locks {
+        if load(txn, LockHolder { inode, client, owner }).await?.ranges().is_empty()
+// The locks of a removed file protect nothing.
+&& txn.get(&super::inode::key(inode), ReadMode::Snapshot).await?.is_some()
+        {
+            gone.push((inode, owner));
+        }
+    }
+    if gone.len() < locks.len() {
+        txn.atomic_add(&RENEWALS, 1);
+    }
+    Ok(gone)
 }
 
 /// The first lock of another holder that conflicts with `lock`, and its holder. A client that

@@ -36,7 +36,7 @@ use super::{
 use crate::error::MetaError;
 
 /// The prefixes of the records that are not decoded.
-const OTHER_PREFIXES: [[u8; 4]; 19] = [
+const OTHER_PREFIXES: [[u8; 4]; 21] = [
     format::KEY,
     limit::COUNTS.prefix,
     limit::LAST_USE,
@@ -56,6 +56,8 @@ const OTHER_PREFIXES: [[u8; 4]; 19] = [
     mark::PREFIX,
     process::PREFIX,
     idempotency::PREFIX,
+    idempotency::DROPPED,
+    lock::RENEWALS,
 ];
 
 /// The decoded content of a record.

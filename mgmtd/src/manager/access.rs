@@ -7,12 +7,13 @@ use net::protection::{Identified, KeyError, new_secret};
 use types::{
     access::{Principal, PublicKey, Role, split_address},
     capability::Secret,
-    id::NodeId,
+    id::{ClientId, NodeId},
     node::{NodeKind, NodeStatus},
     rpc::{
         Rpc,
         access::{
-            AddPrincipalRequest, PrincipalList, RemovePrincipalReply, WatchPrincipalsRequest,
+            AddPrincipalRequest, EVICTED_MAX, PrincipalList, RemovePrincipalReply,
+            WatchPrincipalsRequest,
         },
         mgmtd::{AddManagerRequest, Heartbeat, SetGrant},
     },
@@ -245,6 +246,28 @@ impl Manager {
         deadline: Instant,
     ) -> Result<RemovePrincipalReply, Status> {
         self.withdraw(Action::Expel { name }, asked, deadline).await
+    }
+
+    /// Returns when all servers refuse these clients, or after `CONFIRM_PERIOD`.
+    pub(crate) async fn evict_clients(
+        &self,
+        clients: Vec<ClientId>,
+        asked: Asked,
+        deadline: Instant,
+    ) -> Result<RemovePrincipalReply, Status> {
+        if clients.len() > EVICTED_MAX {
+            let message = format!("at most {EVICTED_MAX} clients can be evicted at once");
+            return Err(Status::new(StatusCode::InvalidArgument, message));
+        }
+        let reply = self
+            .withdraw(Action::Evict(clients.clone()), asked, deadline)
+            .await?;
+        self.lead(|memory, _, _| {
+            clients
+                .iter()
+                .try_for_each(|it| memory.sessions.end(*it, None))
+        })??;
+        Ok(reply)
     }
 
     /// Replaces the grant of a client. Returns when no server uses the old one any more, or after

@@ -21,8 +21,8 @@ use types::{
         mgmtd::{
             AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
             ChangeJobs, ChangeSetting, ClaimNode, CreateChains, CreateGroups, EndClientSession,
-            EnlistManager, EnlistManagerRequest, ExtendClientSession, FinishUpgrade, FollowRouting,
-            ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
+            EnlistManager, EnlistManagerRequest, EvictClients, ExtendClientSession, FinishUpgrade,
+            FollowRouting, ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
             RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
@@ -275,6 +275,7 @@ operator_methods! {
     RemoveManager = remove_manager;
     AddPrincipal = add_principal;
     RemovePrincipal = remove_principal;
+        EvictClients = evict_clients;
     SetGrant = set_grant;
     SetEncryption = set_encryption;
     StartList = start_list;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use types::{
     access::{Policy, Principal, PublicKey, Role},
     grant::Grant,
-    id::NodeId,
+    id::{ClientId, NodeId},
     rpc::access::PrincipalList,
     version::RoutingVersion,
 };
@@ -31,6 +31,8 @@ pub(crate) struct Access {
     /// The keys of servers that were removed. Only an operator can put one on the list again, and
     /// configuration files cannot.
     pub(crate) former: BTreeSet<PublicKey>,
+    /// The clients that were evicted last, the oldest first.
+    pub(crate) evicted: Vec<ClientId>,
 }
 
 impl Access {
@@ -72,6 +74,7 @@ impl Access {
             grants: self.grants.clone(),
             policy: self.policy,
             renewing: self.renewing.keys().copied().collect(),
+            evicted: self.evicted.iter().copied().collect(),
         }
     }
 

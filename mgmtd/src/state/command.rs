@@ -224,6 +224,8 @@ pub(crate) enum Action {
         invitation: PublicKey,
         key: PublicKey,
     },
+    /// Makes the servers refuse clients.
+    Evict(Vec<ClientId>),
 }
 
 /// The result of an action that was carried out.

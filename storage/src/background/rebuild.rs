@@ -19,6 +19,7 @@ use types::{
     code::Group,
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
+    user::Sharer,
     version::ChunkVersion,
 };
 
@@ -233,6 +234,7 @@ impl Pass<'_> {
         })?;
         // A target to which the member is moving needs it too.
         let new = NewVersion {
+            sharer: Sharer::Background,
             chunk,
             chunk_size: size_class(length),
             change: Change::Replace { length },

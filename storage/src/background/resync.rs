@@ -446,6 +446,7 @@ async fn whole_chunk(
     meta: Option<&ChunkMeta>,
 ) -> Result<(ForwardRequest, Bulk), Status> {
     let mut request = ForwardRequest {
+        sharer: types::user::Sharer::Background,
         chain: target.chain,
         chain_version: walk.version,
         from: target.id,

@@ -4,10 +4,13 @@
 
 use common::env::{Instant, Mistake};
 use engine::{EngineError, Hashed, UpdateRequest};
+use role::OPERATION_COST;
 use types::{
     chunk::{ChunkId, ChunkMeta, Update},
+    id::ClientId,
     rpc::storage::{Change, UpdateDone},
     status::{Status, StatusCode},
+    user::Sharer,
 };
 
 use super::forwarder::{Forwarder, NewVersion};
@@ -65,6 +68,7 @@ pub(crate) async fn settle(
     };
     metrics::settled();
     let new = NewVersion {
+        sharer: Sharer::Background,
         chunk: meta.id,
         chunk_size: size_class(pending.length),
         change: if pending.exists {
@@ -154,6 +158,23 @@ async fn write(node: &Node, target: &Target, new: &NewVersion) -> Result<Made, N
         payload: new.payload.as_ref().map(|hashed| hashed.bytes().clone()),
         payload_checksum: new.checksum,
     };
+    // A removal is only an entry in the log.
+    let sharer = if new.change == Change::Update(Update::Remove) {
+        Sharer::Urgent
+    } else {
+        new.sharer
+    };
+    let cost = OPERATION_COST + u64::from(new.change.payload_length().unwrap_or(0));
+    let _turn = target
+        .disk
+        .queue
+        .enter(
+            &node.env,
+            sharer,
+            new.tag.map_or(ClientId(0), |it| it.client),
+            cost,
+        )
+        .await;
     match engine.update_hashed(request, new.payload.clone()).await {
         Ok(made) => Ok(Made {
             version: new.update_version,

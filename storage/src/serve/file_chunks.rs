@@ -18,7 +18,10 @@ use types::{
 
 use crate::{
     node::Node,
-    replica::{role::Standing, sync::next_page},
+    replica::{
+        role::Standing,
+        sync::{FIRST_CHUNK, next_page},
+    },
     target::Target,
 };
 
@@ -255,4 +258,40 @@ fn describe(meta: &ChunkMeta) -> FoundChunk {
 
 fn exists(meta: &ChunkMeta) -> bool {
     meta.exists || meta.pending.as_ref().is_some_and(|pending| pending.exists)
+}
+
+/// Finishes the pending versions at all heads, so that no write of an evicted client appears later
+/// (protocol FA4).
+pub(crate) async fn settle_updates(node: &Node, deadline: Instant) -> Result<(), Status> {
+    const PAGE: usize = 1024;
+    let map = node.routing.current();
+    for chain in map.chains.values() {
+        let Some(target) = node
+            .target_of(chain.id)
+            .ok()
+            .filter(|it| chain.serving().next() == Some(it.id))
+        else {
+            continue;
+        };
+        let (engine, mut from) = (target.disk.engine()?, Some(FIRST_CHUNK));
+        while let Some(start) = from {
+            let page = engine.list(target.id, start, PAGE)?;
+            for chunk in page
+                .iter()
+                .filter(|it| it.pending.is_some())
+                .map(|it| it.id)
+            {
+                let _locked = target.lock_chunk(&node.env, chunk, deadline).await?;
+                node.check(&target, &target.view(), |it: &Standing<'_>| {
+                    it.check_head(chain.version)
+                })?;
+                if let Some(meta) = engine.get(target.key(chunk))? {
+                    super::change::settle(node, &target, &meta, None, deadline).await?;
+                }
+            }
+            from = next_page(&page, PAGE);
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(())
 }

@@ -20,6 +20,7 @@ use types::{
     },
     status::{Detail, Status, StatusCode},
     target::{LocalState, PublicState},
+    user::Sharer,
     version::ChunkVersion,
 };
 
@@ -40,6 +41,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// A version to be made.
 #[derive(Clone, Debug)]
 pub(crate) struct NewVersion {
+    pub(crate) sharer: Sharer,
     pub(crate) chunk: ChunkId,
     pub(crate) chunk_size: u32,
     pub(crate) change: Change,
@@ -183,6 +185,7 @@ impl<'a> Forwarder<'a> {
             payload: payload.as_ref().map(|_| BulkIndex(0)),
             checksum,
             tag: new.tag,
+            sharer: new.sharer,
         };
         let (caller, until) = (self.node.caller(), self.deadline);
         Ok((

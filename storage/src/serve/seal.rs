@@ -13,6 +13,7 @@ use types::{
     layout::CHUNK_SIZE_MIN,
     rpc::storage::{Change, LastChunk, Marker, SealRequest},
     status::Status,
+    user::Sharer,
     version::ChunkVersion,
 };
 
@@ -88,6 +89,7 @@ impl Sealing<'_> {
             return Ok(());
         }
         let new = NewVersion {
+            sharer: Sharer::Urgent,
             chunk,
             chunk_size: CHUNK_SIZE_MIN,
             change: Change::Update(Update::Remove),

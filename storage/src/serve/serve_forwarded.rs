@@ -38,24 +38,23 @@ pub(crate) async fn forward(
 ) -> Result<ForwardReply, Status> {
     check_shape(&request, payload.as_ref())?;
     let payload = check_payload(payload, request.checksum)?;
-    let target = node.target_of(request.chain)?;
+    let (target, version) = (node.target_of(request.chain)?, request.chain_version);
     // A whole chunk may come from a resync, which does not count as a client.
     let is_client = matches!(request.change, Some(Change::Update(_)));
     let _client = is_client.then(|| target.disk.pace.client(&node.env));
-    let version = request.chain_version;
     let view = node.catch_up(&target, version, deadline).await;
     let follower = |standing: &Standing<'_>| standing.check_follower(request.from, version);
     node.check(&target, &view, follower)?;
 
     let bytes = payload.as_ref().map_or(0, |payload| payload.len());
     target.disk.count_written(if is_client { bytes } else { 0 });
-    let _share = node.forward_budget.take(view.behind(target.id), bytes)?;
+    let behind = view.behind(target.id);
+    let _share = node.forward_budget.take(behind, bytes, request.sharer)?;
     let _locked = target
         .lock_chunk(&node.env, request.chunk, deadline)
         .await?;
     let state = node.check(&target, &target.view(), follower)?;
-    let engine = target.disk.engine()?;
-    let key = target.key(request.chunk);
+    let (engine, key) = (target.disk.engine()?, target.key(request.chunk));
     let meta = engine.get(key)?;
     // The pending version of a syncing target is older than its resync, and no other replica
     // depends on it.
@@ -99,6 +98,7 @@ pub(crate) async fn forward(
         return Err(Status::new(StatusCode::Internal, "a drop makes no version"));
     };
     let new = NewVersion {
+        sharer: request.sharer,
         chunk: request.chunk,
         chunk_size: request.chunk_size,
         change,

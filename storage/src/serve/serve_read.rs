@@ -7,6 +7,7 @@ use std::time::Duration;
 use common::env::{Instant, Mistake};
 use engine::{EngineError, ReadVersion};
 use net::{Incoming, Push, SharedBuf};
+use role::{OPERATION_COST, Turn};
 use types::{
     capability::Right,
     checksum::Checksum,
@@ -22,6 +23,7 @@ use super::{
     neighbours::{self, Sender},
 };
 use crate::{
+    disk::Disk,
     metrics,
     node::Node,
     replica::{
@@ -212,8 +214,18 @@ async fn take(
     // them.
     let wanted = item.length.min(length - item.offset);
     let push_permit = incoming.permit_push(wanted as usize).await?;
-    let read = engine.read(key, read_version, item.offset, item.length);
-    let out = match read.await {
+    let turn = turn(
+        node,
+        &target.disk,
+        incoming,
+        OPERATION_COST + u64::from(wanted),
+    )
+    .await?;
+    let read = engine
+        .read(key, read_version, item.offset, item.length)
+        .await;
+    drop(turn);
+    let out = match read {
         Ok(out) if out.version == version => out,
         Ok(_) => return Ok(None),
         Err(error) => return failed(node, target, item.chunk, error),
@@ -228,6 +240,26 @@ async fn take(
         .push_all(push_permit, vec![push_of(item, out.data)])
         .await?;
     Ok(Some(done))
+}
+
+/// Waits until the disk is free for the user of a request.
+async fn turn<'a>(
+    node: &'a Node,
+    disk: &'a Disk,
+    incoming: &Incoming,
+    cost: u64,
+) -> Result<Option<Turn<'a>>, Status> {
+    let turn = disk
+        .queue
+        .enter(&node.env, incoming.sharer(), incoming.caller.client, cost)
+        .await;
+    if turn.as_ref().is_some_and(Turn::has_waited) && node.env.now() >= incoming.deadline {
+        return Err(Status::new(
+            StatusCode::DeadlineExceeded,
+            "the disk was busy until the deadline",
+        ));
+    }
+    Ok(turn)
 }
 
 fn push_of(item: &ReadItem, data: SharedBuf) -> Push {

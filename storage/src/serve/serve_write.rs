@@ -7,13 +7,13 @@ use common::{
     env::{Instant, Mistake},
 };
 use engine::Hashed;
-use types::rpc::storage::Marker;
 use types::{
     checksum::Checksum,
     chunk::{ChunkId, UpdateTag},
     id::ClientId,
-    rpc::storage::{Change, UpdateDone, UpdateItem},
+    rpc::storage::{Change, Marker, UpdateDone, UpdateItem},
     status::{Status, StatusCode},
+    user::Sharer,
 };
 
 use super::{change, forwarder::NewVersion};
@@ -37,9 +37,10 @@ pub(crate) async fn update(
     node: &Node,
     item: UpdateItem,
     payload: Option<SharedBuf>,
+    sharer: Sharer,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
-    let result = admit(node, item, payload, deadline).await;
+    let result = admit(node, item, payload, sharer, deadline).await;
     metrics::updated(result.as_ref().err().map(|status| status.code));
     result
 }
@@ -48,6 +49,7 @@ async fn admit(
     node: &Node,
     mut item: UpdateItem,
     payload: Option<SharedBuf>,
+    sharer: Sharer,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
     if node.env.makes_mistake(Mistake::ForgetChannels) {
@@ -69,7 +71,9 @@ async fn admit(
     )?;
     let payload = check_payload(payload, item.checksum)?;
     let bytes = payload.as_ref().map_or(0, |payload| payload.len());
-    let _share = node.forward_budget.take(view.behind(target.id), bytes)?;
+    let _share = node
+        .forward_budget
+        .take(view.behind(target.id), bytes, sharer)?;
     let (tag, chunk) = (item.tag, item.chunk);
     let admission = target.dedup.lock().begin(tag, chunk, node.env.now());
     match admission {
@@ -101,7 +105,7 @@ async fn admit(
         tag,
         chunk,
     };
-    let done = run(node, &target, &item, payload, deadline).await;
+    let done = run(node, &target, &item, payload, sharer, deadline).await;
     let done = done.inspect_err(|status| {
         if status.is_final_refusal() {
             target.dedup.lock().refuse(tag, status.clone());
@@ -134,6 +138,7 @@ async fn run(
     target: &Target,
     item: &UpdateItem,
     payload: Option<Hashed>,
+    sharer: Sharer,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
     let _locked = target.lock_chunk(&node.env, item.chunk, deadline).await?;
@@ -161,6 +166,7 @@ async fn run(
         };
     };
     let new = NewVersion {
+        sharer,
         chunk: item.chunk,
         chunk_size: item.chunk_size,
         change: Change::Update(item.update),

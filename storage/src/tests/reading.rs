@@ -100,6 +100,7 @@ async fn a_new_head_finishes_what_the_tail_has_committed() {
 async fn what_the_head_does_not_have_is_shown_by_nobody() {
     let cluster = Cluster::start(3).await;
     let request = ForwardRequest {
+        sharer: types::user::Sharer::Background,
         chain: CHAIN,
         chain_version: cluster.version(),
         from: TargetId(1),

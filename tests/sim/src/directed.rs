@@ -4,6 +4,7 @@
 pub mod coded;
 pub mod layers;
 pub mod moves;
+pub mod outages;
 pub mod partial;
 
 use std::time::Duration;

@@ -11,13 +11,15 @@ use common::{
 use discovery::RoutingCache;
 use types::{checksum::Checksum, routing::RoutingInfo};
 
-use crate::{checks::quotas::Quotas, load::snapshots::Snapshots};
 use crate::{
-    checks::{archive::Archive, chain_invariants, linearizable, replicas_equal},
+    checks::{archive::Archive, chain_invariants, linearizable, quotas::Quotas, replicas_equal},
     context::Context,
     faults::Faults,
     history::{Action, CELLS},
-    load::races::{self, Races},
+    load::{
+        races::{self, Races},
+        snapshots::Snapshots,
+    },
     operator, pauses,
     scenario::{Load, Scenario},
     world::World,
@@ -126,13 +128,17 @@ pub const CODE_MISTAKES: [Mistake; 3] = [
 ];
 
 /// Mistakes that thousands of seeds can miss. A test of the managers' plans finds the first,
-/// `directed::moves` the second, and `directed::partial` the others.
-pub const RARE_MISTAKES: [Mistake; 5] = [
+/// `directed::moves` the second, and `directed::partial` and `directed::outages` the others.
+pub const RARE_MISTAKES: [Mistake; 9] = [
     Mistake::ResyncOldTarget,
     Mistake::ReportDeletionEarly,
     Mistake::SkipStepDown,
     Mistake::ReopenEarly,
     Mistake::ForgetTerms,
+    Mistake::RunOldRequest,
+    Mistake::TrustOldLocks,
+    Mistake::RepeatAbandoned,
+    Mistake::ServeEvicted,
 ];
 
 /// The result of a run.

@@ -103,9 +103,7 @@ def cut_mount_meta(world):
 def cut_mount_leader(world):
     """A mount cannot reach the leading manager while a storage node hangs"""
     world.cut(world.mounts[0], leader := world.leader())
-    process = world.chain()[0].process
-    process.send_signal(signal.SIGSTOP)
-    world.repairs.callback(process.send_signal, signal.SIGCONT)
+    world.chain()[0].pause()
     return Expected(f"link-cut: .*gpu1.*{leader.ip}:")
 
 

@@ -2,7 +2,9 @@
 
 import json
 import os
+import signal
 import subprocess
+import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -54,6 +56,28 @@ class Host:
         run("truncate", "-s", "4G", f"{self.disk}.img")
         run("mkfs.ext4", "-q", f"{self.disk}.img")
         run("mount", "-o", "loop,noinit_itable", f"{self.disk}.img", self.disk)
+
+    def throttle(self, **limits):
+        """Limits its disk with keys of the file `io.max` of cgroups, such as `riops`."""
+        number = self.disk.stat().st_dev
+        device, old = f"{os.major(number)}:{os.minor(number)}", Path("/sys/fs/cgroup/blkio")
+        group = Path(tempfile.mkdtemp(prefix="penstock-", dir=old if old.exists() else old.parent))
+        self.repairs.callback(group.rmdir)
+        for key, value in limits.items():
+            if old.exists():
+                (group / f"blkio.throttle.{'read' if key[0] == 'r' else 'write'}_{key[1:]}_device").write_text(f"{device} {value}")
+            else:
+                (group / "io.max").write_text(f"{device} {key}={value}")
+        (group / "cgroup.procs").write_text(str(self.process.pid))
+        self.repairs.callback((group.parent / "cgroup.procs").write_text, str(self.process.pid))
+
+    def pause(self):
+        self.process.send_signal(signal.SIGSTOP)
+        self.repairs.callback(self.process.send_signal, signal.SIGCONT)
+
+    def children(self):
+        """The process that serves a mount."""
+        return run("ps", "-o", "pid=", "--ppid", self.process.pid).split()
 
     def freeze(self):
         """Writes to its disk hang."""

@@ -234,6 +234,7 @@ impl Vandal<'_> {
         );
         let thief = Attacker::new(self.0, key, Transports::tcp());
         let request = ForwardRequest {
+            sharer: types::user::Sharer::Background,
             chain,
             chain_version,
             from: head,

@@ -283,6 +283,7 @@ fn pose_as_predecessor(attacker: &Attacker, whole: &Chain, chunk: ChunkId) {
     let (from, target) = (whole.targets[0].id, whole.targets[1].id);
     let tail = attacker.address(target);
     let forward = storage::ForwardRequest {
+        sharer: types::user::Sharer::Background,
         chain,
         chain_version,
         from,

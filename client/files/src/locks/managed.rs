@@ -4,7 +4,6 @@
 use std::{pin::pin, sync::Arc};
 
 use common::{backoff::Backoff, trace};
-use discovery::OPERATION_LIMIT;
 use types::{
     id::InodeId,
     lock::{FileLock, MANAGED, MANAGER, RANGES_MAX},
@@ -65,7 +64,7 @@ impl Locks {
                 LocalLock::Asks => return Ok(false),
                 LocalLock::Unsure => {
                     let until =
-                        *until.get_or_insert_with(|| self.ctx.env().now() + OPERATION_LIMIT);
+                        *until.get_or_insert_with(|| self.ctx.env().now() + self.ctx.time_limit());
                     let asking = operation::run(until, self.ask_again(handle));
                     self.unless_cancelled(id, on_conflict, asking).await?;
                     continue;
@@ -108,7 +107,7 @@ impl Locks {
             // Another client may have written under earlier locks.
             self.see_changes(handle).await
         };
-        match operation::run(self.ctx.env().now() + OPERATION_LIMIT, asking).await {
+        match operation::run(self.ctx.env().now() + self.ctx.time_limit(), asking).await {
             Ok(_) => {
                 locks.manages(inode, term);
                 Ok(true)
@@ -129,9 +128,13 @@ impl Locks {
     /// What has to be unchanged, so that this client still manages locks: `SessionClock::losses`
     /// and the term of its leases.
     pub(crate) fn right(&self) -> Right {
+        let (session, now) = (
+            self.ctx.client.mgmtd.session(),
+            self.ctx.env().now_with_suspends(),
+        );
         Right {
-            losses: self.ctx.losses(),
-            term: self.ctx.leases().term(),
+            term: session.certain(now).and(self.ctx.leases().term()),
+            losses: session.losses(now),
         }
     }
 
@@ -212,7 +215,7 @@ impl Locks {
                     Return::Nothing => return,
                 }
             }
-            let deadline = self.ctx.env().now() + OPERATION_LIMIT;
+            let deadline = self.ctx.env().now() + self.ctx.time_limit();
             let storing = operation::run(deadline, self.try_store_locks(inode, file.as_ref()));
             let stored = storing.await;
             if self.ctx.check_connected().is_err() {

@@ -1,13 +1,13 @@
 //! Open files: open, write, flush, sync, close. `read` is a module of its own.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use client::{AppendRecord, Reply, Since};
 use common::{
     backoff::Backoff,
     buf::{Payload, ProgramBuf, SharedBuf},
 };
-use futures::future::BoxFuture;
+use futures::{FutureExt, future::BoxFuture};
 use handover::{HandoverRecord, Kind};
 use types::{
     id::{InodeId, LockOwner, SessionId},
@@ -422,8 +422,9 @@ impl FileSystem {
         let changes_holes = file.changes_holes(offset);
         let (storage, before) = (self.ctx.storage()?, file.length());
         let written = self
-            .ctx
-            .write_content(&storage, file, offset, data, None)
+            .parts
+            .writes
+            .write_directly(&storage, file, offset, data)
             .await;
         let range = offset..offset.saturating_add(length as u64);
         self.parts
@@ -473,7 +474,13 @@ impl FileSystem {
             self.parts
                 .writes
                 .append_at_end(&handle.identity, &handle.file, rest, record);
-        let mut appended = appended.await;
+        let appended = self
+            .parts
+            .writes
+            .under_locks(&handle.file, pin!(appended.map(Ok)))
+            .await;
+        let mut appended =
+            appended.inspect_err(|_| handle.file.state.apply(InodeState::doubt_length))?;
         appended.written += done;
         let range = before..appended.end.max(before + 1);
         let result = appended.result.as_ref().copied();

@@ -1,7 +1,6 @@
 //! The operations on locks. `locks` says how they work.
 
 use common::{env::Mistake, trace};
-use discovery::OPERATION_LIMIT;
 use futures::future::BoxFuture;
 use types::{
     id::{InodeId, LockOwner},
@@ -61,7 +60,7 @@ impl FileSystem {
             }
             let had_locks = locks.last_request(holder).is_some();
             // The new lock may replace an exclusive one, under which this data was written.
-            let deadline = self.env().now() + OPERATION_LIMIT;
+            let deadline = self.env().now() + self.ctx.time_limit();
             let visible = async {
                 if had_locks {
                     operation::wait(self.env(), waits.write_mapped(&handle)).await?;
@@ -114,7 +113,7 @@ impl FileSystem {
             drop(queued);
             // With a time limit of its own, so that there is time left to release the lock after a
             // failure.
-            let deadline = self.env().now() + OPERATION_LIMIT;
+            let deadline = self.env().now() + self.ctx.time_limit();
             let seen = operation::run(deadline, waits.see_changes(&handle)).await;
             // An earlier lock may cover buffered data. It ends when the file is closed.
             if seen.is_err() && !(had_locks && handle.file.is_dirty()) {
@@ -159,7 +158,7 @@ impl FileSystem {
                 }
                 self.parts.writes.report_writes_for(&handle).await
             };
-            let reported = match operation::deadline(self.env()) {
+            let reported = match operation::deadline(self.env(), self.ctx.time_limit()) {
                 Ok(deadline) => operation::run(deadline, visible).await,
                 Err(status) => Err(status),
             };

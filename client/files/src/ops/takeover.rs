@@ -6,7 +6,10 @@ use types::id::InodeId;
 
 use crate::{
     FileSystem,
-    tables::handles::{FileRecord, HandleId},
+    tables::{
+        handles::{FileRecord, HandleId},
+        unsettled::HeldBack,
+    },
     takeover::Resumed,
 };
 
@@ -38,16 +41,31 @@ impl FileSystem {
         self.ctx.lock_table.files()
     }
 
-    /// Waits until an inode is taken over from the previous process. `None` if it is.
+    /// Waits until an inode is taken over from the previous process, and is not held back. `None` if
+    /// that is so.
     pub fn until_resumed(&self, inode: InodeId) -> Option<impl Future<Output = ()> + use<>> {
-        if !self.ctx.resuming.is_active() {
-            return None;
-        }
-        let resuming = self.ctx.files.get(inode)?.resuming.clone();
-        if resuming.try_read().is_ok() {
-            return None;
-        }
-        Some(async move { drop(resuming.read().await) })
+        let file = self
+            .ctx
+            .resuming
+            .is_active()
+            .then(|| self.ctx.files.get(inode))
+            .flatten();
+        let resuming = file
+            .map(|it| it.resuming.clone())
+            .filter(|it| it.try_read().is_err());
+        let unsettled = (resuming.is_some() || self.ctx.unsettled.has(inode))
+            .then(|| self.ctx.unsettled.clone())?;
+        Some(async move {
+            if let Some(resuming) = resuming {
+                drop(resuming.read().await);
+            }
+            unsettled.until_settled(inode).await;
+        })
+    }
+
+    /// Holds an inode back while a change of it goes on without its program (protocol HM6).
+    pub fn hold_back(&self, inode: InodeId) -> HeldBack {
+        self.ctx.unsettled.add(inode)
     }
 
     /// Waits until everything is taken over from the previous process, whose buffers are not needed

@@ -57,7 +57,7 @@ impl FileSystem {
     /// That of the first file that [`write_all`](Self::write_all) returns.
     pub fn sync_all(&self) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
-            let mut unwritten = self.write_dirty_in_time().await;
+            let mut unwritten = operation::run(self.ctx.deadline()?, self.write_dirty()).await;
             let failures = self.failures().await;
             // No program can sync removed files, so they would be reported for ever.
             for (inode, ..) in failures.iter().filter(|(.., is_removed)| *is_removed) {
@@ -128,6 +128,13 @@ impl FileSystem {
         });
         let asked: Vec<_> = asked.collect();
         stream::iter(asked).buffered(PARALLEL).collect().await
+    }
+
+    /// Ends this client at once, without asking any server. **Buffered data is lost.** Returns these
+    /// files, like `disconnect`.
+    pub async fn abort(&self) -> Vec<Unwritten> {
+        self.ctx.connection.0.trigger();
+        self.left_unwritten().await
     }
 
     /// What is lost because this client ends now. Also writes it to the log.

@@ -16,7 +16,7 @@ use crate::{
     ops::file::WriteOptions,
     quotas::Extent,
     tables::{handles::HandleId, write_buffer::Source},
-    write::{Taken, free_space::Space, of, too_late},
+    write::{Taken, free_space::Space, of},
 };
 
 impl FileSystem {
@@ -152,9 +152,7 @@ impl FileSystem {
             file.buffer.lock().rush();
             self.parts.writes.send_ready(file);
             let _step = trace::step("full buffer", of(file));
-            let deadline = operation::deadline(self.env())?;
-            let waited = self.env().timeout_at(deadline, progress).await;
-            waited.map_err(|_| too_late(file))?;
+            self.parts.writes.wait_for_data(file, progress).await?;
         }
         let data = match source {
             Source::Owned(data) => data,

@@ -49,7 +49,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Found, join};
+use client::{Found, Requester, join};
 use common::{buf::RegisteredBuf, env::Instant, sync::Mutex};
 use types::{id::InodeId, status::Status};
 
@@ -368,7 +368,7 @@ impl ReadAhead {
             let length = length.expect("a fetch is at most PIECE_BYTES long");
             let buf = client.endpoint.buffers().allocate(length);
             let storage = client.storage.until(client.env.now() + FETCH_LIMIT);
-            let (result, buf) = uses.read(&storage, &file, range.start, buf).await;
+            let (result, buf) = Requester::background(file.user()).run(uses.read(&storage, &file, range.start, buf)).await;
             match result {
                 Ok(Found::All) => {
                     metrics::fetched(length);

@@ -1,5 +1,6 @@
 //! Files that get their name when they are complete (protocol TR7).
 
+use discovery::OPERATION_LIMIT;
 use futures::future::join_all;
 use types::rpc::meta::UNNAMED_MAX;
 

@@ -14,13 +14,17 @@ use std::{
     time::Duration,
 };
 
-use client::MaySend;
-use common::env::{Instant, Mistake};
+use client::{MaySend, StorageClient};
+use common::{
+    buf::Payload,
+    env::{Instant, Mistake},
+};
 use types::{
     id::InodeId,
     lease::{CUT_OFF, TERM},
     rpc::meta::{GetAttr, InodeRequest, Reclaim, ReclaimRequest},
     status::{Status, StatusCode},
+    timeouts::{NO_LIMIT, SEND_LIMIT},
     user::Identity,
 };
 
@@ -165,21 +169,59 @@ impl Writes {
         if !was_locked && !self.ctx.lock_table.has(file.inode) {
             return sending.await;
         }
-        let mut sending = pin!(sending);
+        let check = || {
+            (file.buffered_at.load(Ordering::Relaxed) == self.ctx.losses())
+                .then_some(())
+                .ok_or_else(|| lock_has_ended(file))
+        };
+        self.ctx.while_certain(check, pin!(sending)).await
+    }
+
+    /// The same for a write whose program waits.
+    pub(crate) async fn under_locks<T>(
+        &self,
+        file: &OpenFile,
+        writing: impl Future<Output = Result<T, Status>> + Unpin,
+    ) -> Result<T, Status> {
+        let Some(losses) = self.ctx.lock_table.losses(file.inode) else {
+            return writing.await;
+        };
+        let check = || {
+            (losses == self.ctx.losses())
+                .then_some(())
+                .ok_or_else(|| lock_has_ended(file).unknown())
+        };
+        self.ctx.while_certain(check, writing).await
+    }
+
+    /// Writes for a program that waits. If the outcome stays unknown for so long that the replicas may
+    /// forget it, this is checked and sent anew, like buffered data (protocol HM3).
+    pub(crate) async fn write_directly(
+        &self,
+        storage: &StorageClient,
+        file: &OpenFile,
+        offset: u64,
+        data: Payload,
+    ) -> Result<(), Status> {
+        let mut written_again = None;
         loop {
-            if file.buffered_at.load(Ordering::Relaxed) != self.ctx.losses() {
-                return Err(lock_has_ended(file));
-            }
-            let end = self.ctx.client.mgmtd.session().ends();
-            let now = self.ctx.env().now_with_suspends();
-            let Some(end) = end.filter(|end| *end > now) else {
-                // The data was written after the locks had ended.
-                return sending.await;
-            };
-            tokio::select! {
-                biased;
-                () = self.ctx.env().sleep(end - now) => {}
-                sent = &mut sending => return sent,
+            let writing = pin!(
+                self.ctx
+                    .write_content(storage, file, offset, data.clone(), None)
+            );
+            match self.under_locks(file, writing).await {
+                Err(status)
+                    if status.code == StatusCode::DeadlineExceeded
+                        && self.ctx.waits_without_limit() =>
+                {
+                    let waited = self.ctx.env().now() + NO_LIMIT - self.ctx.deadline()?;
+                    let since_ns = self.ctx.env().wall().0.saturating_sub(
+                        u64::try_from(waited.max(SEND_LIMIT).as_nanos()).unwrap_or(u64::MAX),
+                    );
+                    written_again = Some(Box::pin(self.check_unchanged(file, since_ns)).await?);
+                }
+                written if written_again.is_some() => return written.map_err(Status::unknown),
+                written => return written,
             }
         }
     }

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use client::Requester;
 use common::{env::Instant, sync::Mutex};
 use types::{id::ChainId, status::Status};
 
@@ -26,11 +27,11 @@ impl Writes {
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
     ) -> Result<(), Status> {
-        if self.waits_in_vain(file) {
+        if self.waits_in_vain(file) && !self.ctx.waits_without_limit() {
             return Err(too_late(file));
         }
         let written = self.write_back(file).await;
-        if written.is_err() {
+        if written.is_err() && !Requester::has_left() {
             *self.outages.0.lock() = Some(self.ctx.env().now());
         }
         written

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use client::{AppendRecord, StorageClient, WriteRange};
+use client::{AppendRecord, Requester, StorageClient, WriteRange};
 use common::{
     backoff::Backoff,
     buf::{Payload, SharedBuf},
@@ -109,7 +109,8 @@ impl Writes {
             let bytes: usize = batch.runs.iter().map(|(_, bytes)| bytes.len()).sum();
             let task = async move {
                 let request = trace::Request::new(this.ctx.env(), "write-behind");
-                let sent = pin!(this.send_batch(&file, batch));
+                let sent =
+                    pin!(Requester::background(file.user()).run(this.send_batch(&file, batch)));
                 trace::watch(this.ctx.env(), request, sent).await;
                 drop(counted);
             };
@@ -273,7 +274,10 @@ impl Writes {
                 let rest = bytes.slice(done..bytes.len());
                 let record = AppendRecord::new(record, done as u64);
                 let appended = self.append_at_end(&identity, file, rest, record);
-                let appended = operation::run(self.ctx.env().now() + SEND_LIMIT, appended);
+                let appended = operation::run(
+                    self.ctx.env().now() + SEND_LIMIT.max(self.ctx.time_limit()),
+                    appended,
+                );
                 let appended = Box::pin(appended).await;
                 (done, end) = (done + appended.written, appended.end);
                 let Err(status) = appended.result else {

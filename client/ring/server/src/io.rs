@@ -18,14 +18,12 @@ use std::{
 
 use client::Found;
 use common::{buf::Loan, sync::Mutex, trace};
-use discovery::OPERATION_LIMIT;
-use files::{Landed, Needs, Tenant, WriteOptions};
+use files::{Departures, Landed, Needs, Requester, Tenant, WriteOptions};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use handover::HandoverRecord;
 use ring::{Completion, Direction, protocol::layout::COPIED_MAX};
 use rustix::io::Errno;
-use types::checksum::Checksum;
-use types::usage::Load;
+use types::{checksum::Checksum, usage::Load};
 
 use crate::{
     failure::Failure,
@@ -60,9 +58,24 @@ pub(crate) struct Kind {
     pub(crate) verifies: AtomicBool,
     /// Whether the program can find out when this process has ended (`Queue::introduce`).
     pub(crate) is_introduced: AtomicBool,
+    /// Has `ENDED` and `CANCELLED`.
+    pub(crate) departures: Arc<Departures>,
 }
 
+/// The ring has ended, so later operations have to wait for its writes (protocol HM6).
+pub(crate) const ENDED: u64 = 0;
+/// Its writes have not ended soon after that, and are cancelled.
+pub(crate) const CANCELLED: u64 = 1;
+
 impl Kind {
+    fn requester(&self) -> Requester {
+        Requester {
+            user: Some(self.tenant.user),
+            is_buffered: false,
+            program: Some((self.departures.clone(), CANCELLED)),
+        }
+    }
+
     /// Counts I/Os on one file for `penstock top`.
     fn count(&self, shared: &RingSessions, io: &Io, bytes: u64, operations: u64) {
         let load = match self.direction {
@@ -157,7 +170,16 @@ impl SingleIo {
         let env = self.shared.files.env().clone();
         let (started, direction, name) = (env.now(), self.kind.direction, self.name());
         if let Some(resumed) = self.shared.files.until_resumed(self.io.file.open.inode)
-            && env.timeout(OPERATION_LIMIT, resumed).await.is_err()
+            && !matches!(
+                env.timeout(
+                    self.shared.files.time_limit(),
+                    self.kind
+                        .requester()
+                        .run(Requester::unless_left(pin!(resumed)))
+                )
+                .await,
+                Ok(Some(()))
+            )
         {
             return Err(Errno::IO);
         }
@@ -281,8 +303,17 @@ impl SingleIo {
     async fn run_in_budget(&self, piece: Range<u64>) -> Result<Done, Failure> {
         let bytes = usize::try_from(piece.end - piece.start).map_err(|_| Errno::INVAL)?;
         let (user, priority) = (self.kind.tenant, self.kind.priority);
-        let _memory = self.shared.budget.take(user, priority, bytes).await;
-        Box::pin(self.run(piece)).await
+        let mut running = pin!(async {
+            let _memory = self.shared.budget.take(user, priority, bytes).await;
+            Box::pin(self.kind.requester().run(self.run(piece))).await
+        });
+        tokio::select! {
+            biased;
+            done = &mut running => return done,
+            () = self.kind.departures.until_left(ENDED), if self.kind.direction == Direction::Write => {}
+        }
+        let _held_back = self.shared.files.hold_back(self.io.file.open.inode);
+        running.await
     }
 
     /// Reads or writes a part of the range, as one operation of the user. The future is large, so

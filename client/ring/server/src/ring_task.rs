@@ -184,7 +184,14 @@ impl RingTask {
 
     /// Returns the results of the I/Os under way, and ends the ring.
     async fn finish(mut self, mut running: Ios) {
-        let finished = poll_fn(|context| {
+        /// Without an outage, all end within this time.
+        const GRACE: std::time::Duration = std::time::Duration::from_secs(5);
+        let (env, departures) = (
+            self.shared.files.env().clone(),
+            self.kind.departures.clone(),
+        );
+        let _ended = departures.leave(crate::io::ENDED);
+        let mut finished = poll_fn(|context| {
             ready!(self.poll_results(&mut running, context));
             if running.is_empty() {
                 Poll::Ready(())
@@ -192,7 +199,10 @@ impl RingTask {
                 Poll::Pending
             }
         });
-        finished.await;
+        if env.timeout(GRACE, &mut finished).await.is_err() {
+            let _cancelled = departures.leave(crate::io::CANCELLED);
+            finished.await;
+        }
         self.queue.close();
     }
 
@@ -462,6 +472,7 @@ mod tests {
             socket: there.into_std().unwrap(),
         };
         let kind = Kind {
+            departures: Arc::default(),
             tenant: USER.into(),
             process: 0,
             stalls: stalls.clone(),

@@ -487,6 +487,7 @@ impl Session {
             shared: self.shared.clone(),
             tables: self.tables.clone(),
             kind: Arc::new(IoKind {
+                departures: Arc::default(),
                 tenant: self.tenant,
                 process: self.process.map_or(0, i32::unsigned_abs),
                 stalls: self.stalls.clone(),

@@ -51,7 +51,7 @@ impl Shared {
             if parts.is_empty() {
                 return Err(explain(group, failures));
             }
-            let mut call = Call::begin(self.clone(), parts, decode.deadline);
+            let mut call = Call::begin(self.clone(), parts, decode.deadline, decode.user);
             while let Some(ended) = call.next().await {
                 match ended.result {
                     Ok(_) => {

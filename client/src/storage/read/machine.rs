@@ -125,6 +125,7 @@ pub(super) struct Attempt<M> {
     /// The map by which the replica was chosen.
     used: RoutingVersion,
     until: Instant,
+    pub(super) user: u32,
     /// When its operation fails.
     pub(super) deadline: Instant,
     trace: Option<TraceId>,
@@ -146,11 +147,12 @@ impl<M: Memory> Entry for Attempt<M> {
     }
 
     fn goes_with(&self, first: &Self) -> bool {
-        match (&self.into, &first.into) {
-            (Some(own), Some(other)) => own.goes_with(other),
-            (Some(only), None) | (None, Some(only)) => !only.is_of_program(),
-            (None, None) => true,
-        }
+        self.user == first.user
+            && match (&self.into, &first.into) {
+                (Some(own), Some(other)) => own.goes_with(other),
+                (Some(only), None) | (None, Some(only)) => !only.is_of_program(),
+                (None, None) => true,
+            }
     }
 
     fn trace(&self) -> Option<TraceId> {
@@ -217,6 +219,7 @@ struct Part<M> {
 
 #[derive(Debug)]
 struct Call<M> {
+    user: u32,
     deadline: Instant,
     trace: Option<TraceId>,
     /// Its parts in their order. Those at the front that have ended are removed from time to time,
@@ -267,10 +270,12 @@ impl<M: Memory> Machine<M> {
         world: &World<'_>,
         parts: impl IntoIterator<Item = (Wanted, M)>,
         deadline: Instant,
+        user: u32,
         trace: Option<TraceId>,
     ) -> CallId {
         let ((order, ended), queued) = (self.spare.pop().unwrap_or_default(), VecDeque::new());
         let call = Call {
+            user,
             deadline,
             trace,
             order,
@@ -375,6 +380,7 @@ impl<M: Memory> Machine<M> {
             until,
             deadline: call.deadline,
             trace: call.trace,
+            user: call.user,
         })
     }
 

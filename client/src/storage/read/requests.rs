@@ -14,7 +14,7 @@ use common::{
     trace,
 };
 use discovery::{
-    Retries,
+    OPERATION_LIMIT, Retries,
     gather::{Entry as _, given_up, place},
     is_silence,
 };
@@ -98,6 +98,7 @@ struct Request<'a> {
 
 /// What a request is made of.
 struct Content {
+    user: u32,
     reads: Vec<ReadItem>,
     destinations: Vec<RegisteredBuf>,
     /// The destinations of all its reads, instead of buffers.
@@ -162,7 +163,7 @@ impl Shared {
                 Some(state) => Retries::resume(&self.env, &self.routing, *state),
                 None => self.retries("storage.read", wait.deadline),
             };
-            waited = retries.wait(status, used).await;
+            waited = retries.wait(status, used).await.and(self.check_admitted());
             wait.retries = Some(Box::new(retries.suspend()));
         }
         let result = match waited {
@@ -245,24 +246,27 @@ impl Request<'_> {
     async fn call(&self) -> Ended {
         let (shared, content) = (self.shared, self.content());
         let bytes = content.reads.iter().map(|read| read.length as usize).sum();
-        let admitted =
-            shared
-                .read_windows
-                .admit(self.node, content.reads[0].chain, bytes, content.deadline);
+        let admitted = shared.read_windows.admit(
+            self.node,
+            content.reads[0].chain,
+            content.user,
+            bytes,
+            content.deadline,
+        );
         let admitted = match admitted.await {
             Ok(admitted) => admitted,
             Err(status) => return (Some(status), (0..).zip(content.destinations).collect()),
         };
         let limit = shared.options.read_attempt;
-        let until = if admitted.is_large() {
-            content.deadline
+        let until = if let Some(sent) = admitted.sent() {
+            content.deadline.min(sent + OPERATION_LIMIT)
         } else {
             content.deadline.min(self.sent + limit)
         };
         let ended = tokio::select! {
             biased;
             ended = self.send(content, until) => ended,
-            () = admitted.overdue(2 * limit), if admitted.is_large() => {
+            () = admitted.overdue(2 * limit), if admitted.sent().is_some() => {
                 let why = format!("node {} did not answer in time", self.node);
                 (Some(Status::new(StatusCode::DeadlineExceeded, why)), Vec::new())
             }
@@ -272,7 +276,7 @@ impl Request<'_> {
     }
 
     async fn send(&self, content: Content, until: Instant) -> Ended {
-        let (shared, mut caller) = (self.shared, self.shared.caller());
+        let (shared, mut caller) = (self.shared, self.shared.caller_for(content.user));
         let Content {
             reads,
             destinations,
@@ -329,6 +333,7 @@ impl Request<'_> {
     fn content(&self) -> Content {
         let mut attempts = self.attempts.lock();
         let mut content = Content {
+            user: attempts.iter().flatten().next().map_or(0, |it| it.user),
             reads: Vec::with_capacity(attempts.len()),
             destinations: Vec::with_capacity(attempts.len()),
             program: SmallVec::new(),

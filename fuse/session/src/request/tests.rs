@@ -84,7 +84,7 @@ fn syncfs_is_a_request_that_a_killed_program_need_not_wait_for() {
         panic!("not a request");
     };
     assert_eq!(request.operation, Operation::SyncFs);
-    assert!(request.operation.can_end_late());
+    assert_eq!(request.header.effect, Effect::Nothing);
 }
 
 #[test]

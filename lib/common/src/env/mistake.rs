@@ -189,4 +189,12 @@ pub enum Mistake {
     SkipStepDown,
     /// A target is reopened while an earlier update still runs (GR6).
     ReopenEarly,
+    /// An old request runs although its result may have been removed (HM3).
+    RunOldRequest,
+    /// A client that returns relies on its locks without asking whether they still exist (HM4).
+    TrustOldLocks,
+    /// The write of a killed program is repeated instead of cancelled (HM6).
+    RepeatAbandoned,
+    /// A storage node accepts the requests of an evicted client (FA4).
+    ServeEvicted,
 }

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use types::{
     access::{at_with_key_of, has_key, paths},
     rpc::Service,
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
 };
 
 use super::Endpoint;
@@ -161,7 +161,12 @@ impl Endpoint {
             .await
         {
             Ok(chosen) => chosen,
-            Err(status) => return RawReply::unsent(status, outgoing.bulk.destinations),
+            Err(status) => {
+                return RawReply::unsent(
+                    status.with_detail(Detail::NotSent),
+                    outgoing.bulk.destinations,
+                );
+            }
         };
         let reply = self.send_on(&*connection, outgoing).await;
         let (mut paths, now) = (on.server.paths.lock(), self.env().now());

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use common::buf::BufPool;
 use types::{
     access::Roles,
+    id::ClientId,
     rpc::{BulkIndex, Rpc, Service, callers},
     status::{Status, StatusCode},
 };
@@ -46,6 +47,8 @@ methods! {
     Echo = 103, Bytes => Bytes, by callers::ALL;
     /// The same on a connection that others use too.
     CheckPath = crate::connection::CHECK_PATH, Bytes => Bytes, by callers::ALL;
+    /// See `Incoming::has_evicted`.
+    HasEvicted = 105, Vec<ClientId> => bool, by callers::ADMINS;
 }
 
 /// Answers `Fill`.

@@ -68,6 +68,7 @@ static PROBE: LazyLock<Router<BufPool>> = LazyLock::new(|| {
         .on::<Take, _>(|_, (), incoming| probe::take(incoming))
         .on::<probe::Echo, _>(|_, bytes, _| probe::echo(bytes))
         .on::<probe::CheckPath, _>(|_, bytes, _| probe::echo(bytes))
+        .on::<probe::HasEvicted, _>(async |_, clients, incoming| Ok(incoming.has_evicted(&clients)))
         .on::<Release, _>(async |_, (), _| Ok(RELEASE.to_owned()))
 });
 

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use common::{
     buf::{ForeignBuf, SharedBuf},
-    env::{Env, Instant},
+    env::{Env, Instant, Mistake},
     panics, trace,
 };
 use futures::FutureExt;
@@ -23,15 +23,17 @@ use types::{
     envelope::encode_reply,
     id::{ClientId, InodeId},
     rpc::{BulkIndex, Caller, Method, Rpc, Service},
-    status::{Status, StatusCode},
+    status::{Detail, Status, StatusCode},
+    user::Sharer,
 };
 
 use crate::{
     buf::Push,
     capabilities::Limited,
     connection::{Accept, Arrived, BulkAccess},
+    fence::Fence,
     metrics,
-    protection::Identified,
+    protection::{Identified, Protection},
     rpc::METHOD_VERSION,
     transport::PushPermit,
 };
@@ -77,6 +79,7 @@ pub struct Incoming {
     pub body: Bytes,
     bulk: Box<dyn BulkAccess>,
     in_parts: bool,
+    fence: Option<Arc<Fence>>,
     _admission: Box<dyn Send + Sync>,
 }
 
@@ -112,6 +115,29 @@ impl Incoming {
             body,
             ..self
         })
+    }
+
+    /// Whether this server refuses these clients, and no request of them runs any more.
+    pub fn has_evicted(&self, clients: &[ClientId]) -> bool {
+        self.fence
+            .as_ref()
+            .is_some_and(|it| it.has_stopped(clients))
+    }
+
+    /// For whose share of a server the request counts (protocol FA1).
+    pub fn sharer(&self) -> Sharer {
+        if self
+            .identified
+            .as_ref()
+            .is_some_and(|it| it.principal.node.is_some())
+        {
+            return Sharer::Background;
+        }
+        let tree = self.caller.grant.as_ref().and_then(|it| it.tree.as_ref());
+        Sharer::User {
+            tree: tree.map_or(0, |it| it.top.0),
+            uid: self.caller.identity.uid,
+        }
     }
 
     /// The limits of the client, if it has a grant.
@@ -315,18 +341,28 @@ fn invalid(message: String) -> Status {
 }
 
 /// Starts the handler for each request that a transport accepts.
-pub(crate) fn dispatch(env: &Env, handler: Arc<dyn Handler>) -> Accept {
+pub(crate) fn dispatch(
+    env: &Env,
+    handler: Arc<dyn Handler>,
+    protection: Option<Protection>,
+) -> Accept {
     let env = env.clone();
     Arc::new(move |arrived| {
+        let is_skipped =
+            env.makes_mistake(Mistake::ServeEvicted) && arrived.service == Service::Storage as u16;
+        let fence = protection
+            .as_ref()
+            .filter(|_| !is_skipped)
+            .map(Protection::fence);
         // Nothing waits for the task itself. A server that stops waits for the permits in
         // `admission`.
-        drop(env.spawn_here("request", run(env.clone(), handler.clone(), arrived)));
+        drop(env.spawn_here("request", run(env.clone(), handler.clone(), arrived, fence)));
     })
 }
 
 /// Answers a request. Its trace id is that of the caller, for everything that the handler asks of
 /// others.
-async fn run(env: Env, handler: Arc<dyn Handler>, arrived: Arrived) {
+async fn run(env: Env, handler: Arc<dyn Handler>, arrived: Arrived, fence: Option<Arc<Fence>>) {
     let known = Service::from_number(arrived.service);
     let name = known
         .and_then(|service| handler.method_name(service, arrived.method))
@@ -337,7 +373,7 @@ async fn run(env: Env, handler: Arc<dyn Handler>, arrived: Arrived) {
         from: Some(arrived.peer.clone()),
         started: arrived.arrived,
     });
-    let answered = pin!(answer(&env, &*handler, arrived, known, name));
+    let answered = pin!(answer(&env, &*handler, arrived, fence, known, name));
     match request {
         Some(request) => trace::watch(&env, request, answered).await,
         None => answered.await,
@@ -348,6 +384,7 @@ async fn answer(
     env: &Env,
     handler: &dyn Handler,
     arrived: Arrived,
+    fence: Option<Arc<Fence>>,
     known: Option<Service>,
     name: &'static str,
 ) {
@@ -368,6 +405,13 @@ async fn answer(
         });
         match prepared {
             Err(status) => Err(status),
+            Ok((_, caller, _))
+                if fence
+                    .as_ref()
+                    .is_some_and(|it| it.evicted.contains(&caller.client)) =>
+            {
+                Err(Status::evicted())
+            }
             Ok((service, caller, body)) => {
                 let incoming = Incoming {
                     service,
@@ -380,6 +424,7 @@ async fn answer(
                     body,
                     bulk: arrived.bulk,
                     in_parts: arrived.in_parts,
+                    fence,
                     _admission: arrived.admission,
                 };
                 // In a future, so that a panic before the first `await` is caught too.
@@ -476,6 +521,10 @@ where
 {
     // A panic under a lock of shared state does not get here, because it ends the server.
     match AssertUnwindSafe(handler).catch_unwind().await {
+        // It is about a call that the handler has made.
+        Ok(Err(status)) if status.detail == Detail::NotSent => {
+            Err(status.with_detail(Detail::None))
+        }
         Ok(result) => result,
         Err(_) => {
             panics::note_failed_request(name);

@@ -16,6 +16,22 @@ pub struct Identity {
     pub groups: Groups,
 }
 
+/// Those who share a disk or a server in equal parts (protocol FA1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Sharer {
+    /// The log of the namespace, for which all users wait. It goes first.
+    Urgent,
+    /// The work of the servers, such as resyncs, rebuilds and merges.
+    Background,
+    /// A user, on any number of machines.
+    User {
+        /// The inode at the top of the tree of its grant; 0 without one.
+        tree: u64,
+        /// Its id.
+        uid: u32,
+    },
+}
+
 /// The supplementary groups of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Groups {

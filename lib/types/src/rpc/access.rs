@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     access::{Admission, Policy, Principal, PublicKey, Role},
     grant::Grant,
-    id::NodeId,
+    id::{ClientId, NodeId},
     version::RoutingVersion,
 };
 
@@ -36,7 +36,12 @@ pub struct PrincipalList {
     /// The keys that their servers are to replace. Once a server has named its new key,
     /// `principals` has both.
     pub renewing: BTreeSet<PublicKey>,
+    /// The clients that were evicted last (protocol FA4).
+    pub evicted: BTreeSet<ClientId>,
 }
+
+/// The list keeps so many evicted clients.
+pub const EVICTED_MAX: usize = 1024;
 
 /// Adds a process or person to the list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ mod trees;
 use crate::{
     capability::Capability,
     fileset::{Conversion, Destination, FilesetInfo, Policy, SnapshotInfo, Transfer},
-    id::InodeId,
+    id::{ClientId, InodeId, LockOwner},
     namespace::{
         data_set::{DataSet, DataSetUse},
         inode::Inode,
@@ -330,4 +330,10 @@ methods! { Meta:
     GetOwnLimits = 124, "meta.get_own_limits", At<()> => Vec<LimitedDirectory>, by CLIENTS;
     /// Replaces the first state of a copy at another site by the second one (protocol CP4).
     RecordTransfer = 125, "meta.record_transfer", At<[Option<Transfer>; 2]> => Option<Transfer>, by CLIENTS;
+    /// The files that these clients have locked, or have open for writing.
+    ListHeld = 126, "meta.list_held", Vec<ClientId> => Vec<InodeId>, by ADMINS;
+    /// Ends the locks, sessions and write leases of evicted clients (protocol FA4).
+    ReleaseHeld = 127, "meta.release_held", Vec<ClientId> => (), by ADMINS;
+    /// Keeps the locks of a client that has a session again. Returns those that are gone (HM4).
+    RenewLocks = 128, "meta.renew_locks", Vec<(InodeId, LockOwner)> => Vec<(InodeId, LockOwner)>, by CLIENTS;
 }

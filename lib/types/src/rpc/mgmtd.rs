@@ -168,6 +168,8 @@ methods! { Mgmtd:
     ClaimNode = 58, "mgmtd.claim_node", Claim => ClaimReply, by SERVERS;
     /// Passes a request on to the leader, and returns its encoded reply (protocol GR13).
     PassOn = 59, "mgmtd.pass_on", PassOnRequest => Vec<u8>, by ALL;
+    /// Makes all servers refuse these clients (protocol FA4).
+    EvictClients = 60, "mgmtd.evict_clients", Vec<ClientId> => RemovePrincipalReply, by ADMINS;
 }
 
 /// The methods that a follower passes on: those that mounts, metadata servers and movers need.

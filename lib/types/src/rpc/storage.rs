@@ -15,6 +15,7 @@ use crate::{
         methods,
     },
     status::Status,
+    user::Sharer,
     version::{ChainVersion, ChunkVersion},
 };
 
@@ -60,6 +61,8 @@ methods! { Storage:
     SealLayers = 19, "storage.seal_layers", SealRequest => Vec<Option<LastChunk>>, by META.and(ADMINS);
     /// Member of a group to another one that serves: a page of its shards (EC8).
     ListShards = 20, "storage.list_shards", ListChunksRequest => ListChunksReply, by STORAGE;
+    /// Finishes the pending versions at all heads of this node (protocol FA4).
+    SettleUpdates = 21, "storage.settle_updates", () => (), by ADMINS;
 }
 
 /// How far a layer is on a chain. The number is the version of its marker.
@@ -230,6 +233,8 @@ pub struct ForwardRequest {
     pub checksum: Checksum,
     /// The tag of the client's update; `None` when a resync sends a chunk without a known tag.
     pub tag: Option<UpdateTag>,
+    /// For whose share of the disk it counts.
+    pub sharer: Sharer,
 }
 
 /// The successor and all replicas behind it have committed the version, durably.

@@ -87,6 +87,8 @@ fn envelopes() {
         declines_write_lease: false,
         term: Some(7),
         is_repeated: true,
+        age_s: 9,
+        is_cancelled: true,
         client_verifies: false,
         frozen: Some(Box::new([2, 3, 4, 5])),
         extensions: Extensions::NONE,

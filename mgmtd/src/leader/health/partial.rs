@@ -117,7 +117,7 @@ impl Judge<'_> {
                 Kind::RequestsStuck,
                 "clients",
                 text,
-                "see \"A job hangs\" in docs/operate/troubleshooting.md",
+                "see \"A job hangs\" in docs/operate/troubleshooting.md; if others wait for the files of a client: penstock admin client evict --help",
             );
         }
     }

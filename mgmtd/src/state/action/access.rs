@@ -6,7 +6,8 @@ use common::collect::CollectTree as _;
 use types::{
     access::{Principal, PublicKey, Role},
     grant::Grant,
-    id::{NodeId, ROOT_INODE},
+    id::{ClientId, NodeId, ROOT_INODE},
+    rpc::access::EVICTED_MAX,
     status::StatusCode,
     version::RoutingVersion,
 };
@@ -318,6 +319,18 @@ pub(crate) fn expel(cluster: &mut Cluster, name: &str) -> Result<(Change, Acted)
         cluster.fences.remove(&node);
     }
     Ok((Change::Made, Acted::Expelled(next)))
+}
+
+/// Makes the servers refuse clients (protocol FA4).
+pub(crate) fn evict(cluster: &mut Cluster, clients: &[ClientId]) -> (Change, Acted) {
+    let (next, access) = (next(cluster), &mut cluster.access);
+    access.evicted.retain(|it| !clients.contains(it));
+    access.evicted.extend(clients);
+    access
+        .evicted
+        .drain(..access.evicted.len().saturating_sub(EVICTED_MAX));
+    (access.version, access.removed) = (next, next);
+    (Change::Made, Acted::Expelled(next))
 }
 
 #[cfg(test)]

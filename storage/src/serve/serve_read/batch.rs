@@ -9,6 +9,7 @@ use std::sync::Arc;
 use common::env::Mistake;
 use engine::{PlannedRead, Verify};
 use net::Incoming;
+use role::OPERATION_COST;
 use smallvec::SmallVec;
 use types::{
     layout::CHUNK_SIZE_MAX,
@@ -47,6 +48,10 @@ struct DiskReads {
     reads: Vec<PlannedRead>,
     /// The bytes that the disk does not put into the memory of the client.
     pushed: usize,
+    /// See `FairQueue`.
+    cost: u64,
+    /// On a disk that users share, a group has to be small beside its window.
+    cost_max: u64,
 }
 
 /// Answers a request.
@@ -133,19 +138,18 @@ fn plan(
         let is_lent = read.lend(|length| incoming.lend(item.destination, offset, length).ok()?);
         let pushed = if is_lent { 0 } else { read.length() as usize };
         let same = groups.iter_mut().find_map(|group| match group {
-            Group::Disk(it) if Arc::ptr_eq(&it.parts[0].1.disk, &target.disk) => Some(it),
+            Group::Disk(it)
+                if Arc::ptr_eq(&it.parts[0].1.disk, &target.disk) && it.cost < it.cost_max =>
+            {
+                Some(it)
+            }
             _ => None,
         });
         match same {
             Some(group) => group.add(number, target, read, pushed),
             None => {
                 let most = request.reads.len() - usize::from(number);
-                let (parts, reads) = (Vec::with_capacity(most), Vec::with_capacity(most));
-                let mut group = DiskReads {
-                    parts,
-                    reads,
-                    pushed: 0,
-                };
+                let mut group = DiskReads::new(target, most);
                 group.add(number, target, read, pushed);
                 groups.push(Group::Disk(group));
             }
@@ -155,8 +159,21 @@ fn plan(
 }
 
 impl DiskReads {
+    fn new(target: &Target, most: usize) -> Self {
+        let cost_max = target.disk.queue.window().map_or(u64::MAX, |it| it / 8);
+        let most = most.min(usize::try_from(cost_max / OPERATION_COST + 1).unwrap_or(most));
+        Self {
+            parts: Vec::with_capacity(most),
+            reads: Vec::with_capacity(most),
+            pushed: 0,
+            cost: 0,
+            cost_max,
+        }
+    }
+
     fn add(&mut self, number: u16, target: &Arc<Target>, read: PlannedRead, pushed: usize) {
         self.parts.push((number, target.clone()));
+        self.cost += OPERATION_COST + u64::from(read.length());
         self.reads.push(read);
         self.pushed += pushed;
     }
@@ -228,11 +245,7 @@ async fn read_disk(
     incoming: &Incoming,
     group: DiskReads,
 ) -> Numbered {
-    let DiskReads {
-        parts,
-        reads,
-        pushed,
-    } = group;
+    let (parts, pushed) = (group.parts, group.pushed);
     let disk = &parts[0].1.disk;
     let _client = disk.pace.client(&node.env);
     let fail_all = |status: Status| {
@@ -280,7 +293,10 @@ async fn read_disk(
             Some(Err(None)) | None => again.push((*number, item)),
         }
     };
-    engine.read_planned(reads, verify, done).await;
+    match super::turn(node, disk, incoming, group.cost).await {
+        Ok(_turn) => engine.read_planned(group.reads, verify, done).await,
+        Err(status) => return fail_all(status),
+    }
     if let Some(permit) = permit
         && let Err(status) = incoming.push_all(permit, pushes).await
     {

@@ -11,6 +11,7 @@ use types::{
     lock::{FileLock, LockMode},
     rpc::meta::{AttrChange, RenameMode},
     status::{Status, StatusCode},
+    timeouts::NO_LIMIT,
     user::Identity,
 };
 
@@ -61,6 +62,10 @@ impl Mount {
         let client = connected.map_err(|status| format!("{name} does not connect: {status}"))?;
         let files = FileSystem::new(client.clone(), OPERATIONS_MAX);
         files.start_reports();
+        // The others are like libraries.
+        if number % 2 == 1 {
+            files.set_time_limit(NO_LIMIT);
+        }
         if !closes_early {
             files.sync_on_close();
         }

@@ -23,7 +23,7 @@ def frame(kind, body, service=0, method=0, table=b''):
     return head + struct.pack('<I', crc(head)) + body + table
 def ask(kind, service, method, extensions, request, table=b''):
     host, port = next(it for it in listed('node') if it['kind'] == kind)['addresses'][0].split('#')[0].split(':')
-    s, tls, keys, hello = socket.create_connection((host, port)), C.c_void_p(), C.c_void_p(), frame(1, struct.pack('<HH12x', 7, 7))
+    s, tls, keys, hello = socket.create_connection((host, port)), C.c_void_p(), C.c_void_p(), frame(1, struct.pack('<HH12x', 7, 999))
     G.gnutls_init(C.byref(tls), 2 | 1 << 18), G.gnutls_certificate_allocate_credentials(C.byref(keys))
     G.gnutls_certificate_set_rawpk_key_mem(keys, C.byref(Datum(public, len(public))), C.byref(Datum(secret, len(secret))), 0, None, 0, None, 0, 0)
     G.gnutls_priority_set_direct(tls, b'NORMAL:-VERS-ALL:+VERS-TLS1.3:-CTYPE-ALL:+CTYPE-CLI-RAWPK:+CTYPE-SRV-RAWPK', None)
@@ -47,10 +47,10 @@ def ask(kind, service, method, extensions, request, table=b''):
         if kind == 3:
             assert not flags & 1 or body[0] != 3, body   # the request was not understood
             return (None if flags & 1 else body), payload
-capability, _ = ask('meta', 2, 104, bytes(5), varints(file, 0, layer))
+capability, _ = ask('meta', 2, 104, bytes(8), varints(file, 0, layer))
 for chain in listed('chain') if capability else []:
     item = varints(1, chain['id'], chain['version'], chain['targets'][0]['id'], layer, 1, 1100000 - (1 << 20), 6, 0, 0) + capability[:23] + b'\0'
-    print(ask('storage', 3, 3, varints(0, 0, 0, 1, 1, 0, 0, 0, 0), item, struct.pack('<QII', 0, 6, 0))[1])
+    print(ask('storage', 3, 3, varints(0, 0, 0, 0, 1, 1, 0, 0, 0, 0, 0, 0), item, struct.pack('<QII', 0, 6, 0))[1])
 END
 ask() { python3 "$T/client.py" "$T/tenant.toml" $(stat -c %i "$1" report) > "$T/read"; }
 ask tenant/report

@@ -210,6 +210,34 @@ impl Table {
 }
 
 impl LockTable {
+    /// The holders whose records at the server protect something. `has_data` says whether a file has
+    /// unsent data.
+    pub(crate) fn relied_on(
+        &self,
+        losses: u64,
+        has_data: impl Fn(InodeId) -> bool,
+    ) -> Vec<OwnerOnFile> {
+        let table = self.table.lock();
+        let managed = table
+            .managed
+            .iter()
+            .filter(|(_, it)| !it.is_asked() && it.losses == losses);
+        let managed: Vec<_> = managed.map(|(inode, _)| (*inode, MANAGER)).collect();
+        let held = table.holders.iter().filter(|(_, it)| {
+            it.is_stored && it.held.losses == losses && !it.held.locks.ranges().is_empty()
+        });
+        let (held, ending) = (
+            Vec::from_iter(held.map(|(holder, _)| *holder)),
+            Vec::from_iter(table.ending.keys().copied()),
+        );
+        drop(table);
+        let stored = ending.into_iter().filter(|it| has_data(it.0)).chain(held);
+        stored
+            .filter(|it| managed.binary_search(&(it.0, MANAGER)).is_err())
+            .chain(managed.iter().copied())
+            .collect()
+    }
+
     /// Notes that the server is about to be asked for the right to manage the locks of a file.
     /// Returns false if it must not be asked now.
     pub(crate) fn ask_to_manage(&self, inode: InodeId, losses: u64, now: Instant) -> bool {

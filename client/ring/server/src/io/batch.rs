@@ -50,7 +50,10 @@ impl Batch {
         }
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
         let errno = match permit.transpose() {
-            Ok(_permit) => match files.operation(self.read(&shared, results, memory, started)) {
+            Ok(_permit) => match files.operation(
+                kind.requester()
+                    .run(self.read(&shared, results, memory, started)),
+            ) {
                 Some(limited) => {
                     let request = trace::Request {
                         id: trace::TraceId::new(files.env()),

@@ -16,6 +16,7 @@ use super::{Found, Machine, Memory, Output, PartId, Stored, World};
 /// with `decoded`.
 #[derive(Debug)]
 pub(in crate::storage::read) struct Decode {
+    pub(in crate::storage::read) user: u32,
     pub(in crate::storage::read) part: PartId,
     pub(in crate::storage::read) layout: Layout,
     pub(in crate::storage::read) range: ChunkRange,
@@ -73,6 +74,7 @@ impl<M: Memory> Machine<M> {
         };
         (part.holders, part.is_decoded) = (part.holders + 1, true);
         self.outputs.push(Output::Decode(Box::new(Decode {
+            user: self.calls[part.call.0].user,
             part: id,
             layout: part.wanted.layout.clone(),
             range: part.wanted.chunk,

@@ -116,7 +116,7 @@ impl Run {
             now,
             capability: &|_| Some(None),
         };
-        let call = machine.begin(&world, parts, now + Duration::from_secs(60), None);
+        let call = machine.begin(&world, parts, now + Duration::from_secs(60), 0, None);
         let (attempts, asked) = (Vec::new(), Vec::new());
         let mut run = Self {
             machine,

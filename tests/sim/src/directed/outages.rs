@@ -1,0 +1,329 @@
+//! A hard mount in long outages, its killed programs, and its eviction (protocol HM1 to HM6, FA4).
+//! All functions return an error if something fails that they do not ask about.
+
+use std::{sync::Arc, time::Duration};
+
+use common::{
+    env::{Env, Mistake},
+    shutdown::Shutdown,
+};
+use files::{Access, Departures, HandleId, NewMode, OnConflict, Requester, WriteOptions};
+use futures::future::{join, join_all};
+use net::LinkFaults;
+use types::{
+    id::LockOwner,
+    lock::{FileLock, LockMode},
+    status::{Status, StatusCode},
+    user::Identity,
+};
+
+use crate::{
+    keys::OPERATOR,
+    load::{self, Mount},
+    manager,
+    run::runtime,
+    scenario::{Load, Scenario},
+    world::World,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A small protected cluster with a hard mount and another one.
+struct Pair<'a> {
+    world: &'a World,
+    env: &'a Env,
+    hard: &'a Mount,
+    other: &'a Mount,
+}
+
+fn with_pair<T>(
+    seed: u64,
+    mistake: Option<Mistake>,
+    test: impl AsyncFnOnce(Pair<'_>) -> Result<T, Status>,
+) -> Result<T, String> {
+    runtime(seed).block_on(async {
+        let env = &Env::seeded_with(seed, mistake);
+        let scenario = Scenario {
+            clients: 2,
+            metadata_servers: 1,
+            protected: true,
+            closes_early: true,
+            links: LinkFaults::default(),
+            ..Scenario::calm(env, Load::Files)
+        };
+        let world = &World::start(env, scenario).await?;
+        env.sleep(10 * SECOND).await;
+        let [hard, other] = [0, 1].map(|index| world.clients[index].mount());
+        let result = env
+            .timeout(
+                600 * MINUTE,
+                test(Pair {
+                    world,
+                    env,
+                    hard,
+                    other,
+                }),
+            )
+            .await;
+        world.context.network.remove_all();
+        result
+            .map_err(|_| "something still waits")?
+            .map_err(|status| status.to_string())
+    })
+}
+
+impl Pair<'_> {
+    /// Cuts the hard mount off from the hosts whose names begin like this.
+    fn cut(&self, hosts: &str) {
+        for host in self.world.names().iter().filter(|it| it.starts_with(hosts)) {
+            self.world.context.network.cut(&load::name(1), host);
+        }
+    }
+
+    fn repair(&self) {
+        self.world.context.network.join();
+    }
+
+    /// A file that the hard mount has open, and that the other one knows too.
+    async fn shared_file(&self) -> Result<HandleId, Status> {
+        let (handle, _) = self.hard.create(b"file", Access::ReadWrite).await?;
+        write(self.hard, handle, b'0', false).await?;
+        self.first_byte().await.map(|_| handle)
+    }
+
+    async fn first_byte(&self) -> Result<char, Status> {
+        Ok(self.other.read(b"file").await?[0].into())
+    }
+
+    async fn replace_under_lock(&self) -> Result<(), Status> {
+        let (handle, _) = self.other.create(b"file", Access::ReadWrite).await?;
+        lock(self.other, handle).await?;
+        write(self.other, handle, b'2', false).await?;
+        self.other.close(handle).await
+    }
+}
+
+async fn write(mount: &Mount, handle: HandleId, byte: u8, appends: bool) -> Result<(), Status> {
+    let (data, is_durable) = (mount.files.buffers().copy_from(&[byte]).freeze(), false);
+    mount
+        .files
+        .write(
+            handle,
+            0,
+            data,
+            WriteOptions {
+                appends,
+                is_durable,
+            },
+        )
+        .await
+        .map(drop)
+}
+
+async fn lock(mount: &Mount, handle: HandleId) -> Result<(), Status> {
+    let lock = FileLock {
+        first: 0,
+        last: 0,
+        mode: LockMode::Exclusive,
+        pid: 1,
+    };
+    mount
+        .files
+        .lock(handle, LockOwner(1), lock, OnConflict::Fail)
+        .await
+        .map(drop)
+}
+
+fn program(departures: &Arc<Departures>) -> Requester {
+    Requester {
+        program: Some((departures.clone(), 0)),
+        ..Requester::default()
+    }
+}
+
+/// The reply to an unlink is lost, and the mount stays away while the file is made again. Returns
+/// the result of the unlink, and whether the new file exists in the end.
+pub fn old_unlink(
+    minutes: u32,
+    mistake: Option<Mistake>,
+) -> Result<(Result<(), StatusCode>, bool), String> {
+    with_pair(1, mistake, async |pair| {
+        let (root, files) = (Identity::root(), &pair.hard.files);
+        pair.other.write(b"file", 0, b"0").await?;
+        files.lookup(&root, files.top(), b"file").await?;
+        pair.world.context.network.cut(
+            pair.world.metadata[0].name().expect("it runs"),
+            &load::name(1),
+        );
+        let outage = async {
+            pair.env.sleep(5 * SECOND).await;
+            pair.cut("");
+            pair.other.write(b"file", 0, b"2").await?;
+            pair.env.sleep(minutes * MINUTE).await;
+            pair.repair();
+            Ok::<_, Status>(())
+        };
+        let (removed, outage) = join(files.unlink(&root, files.top(), b"file"), outage).await;
+        outage?;
+        Ok((
+            removed.map(drop).map_err(|it| it.code),
+            pair.first_byte().await.is_ok(),
+        ))
+    })
+}
+
+/// The mount writes `1` under a lock, and is cut off until the other one has got the lock and has
+/// written `2`. Returns what the file has in the end.
+pub fn write_under_a_lost_lock(mistake: Option<Mistake>) -> Result<char, String> {
+    with_pair(1, mistake, async |pair| {
+        let handle = pair.shared_file().await?;
+        lock(pair.hard, handle).await?;
+        pair.cut("");
+        let outage = async {
+            pair.env.sleep(4 * MINUTE).await;
+            pair.replace_under_lock().await.inspect(|()| pair.repair())
+        };
+        join(write(pair.hard, handle, b'1', false), outage)
+            .await
+            .1?;
+        pair.first_byte().await
+    })
+}
+
+/// The same with a program that is killed, without a lock.
+pub fn write_of_a_killed_program(mistake: Option<Mistake>) -> Result<char, String> {
+    with_pair(1, mistake, async |pair| {
+        let (handle, departures) = (pair.shared_file().await?, Arc::default());
+        pair.cut(pair.world.hosts[0].name().expect("it runs"));
+        let writing = program(&departures).run(write(pair.hard, handle, b'1', false));
+        let outage = async {
+            pair.env.sleep(5 * SECOND).await;
+            let killed = departures.leave(0);
+            pair.env.sleep(5 * SECOND).await;
+            pair.replace_under_lock()
+                .await
+                .inspect(|()| pair.repair())
+                .map(|()| killed)
+        };
+        join(writing, outage).await.1?;
+        pair.first_byte().await
+    })
+}
+
+/// The same with an eviction, of which the mount does not hear. Also returns its seconds.
+pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64), String> {
+    with_pair(1, mistake, async |pair| {
+        let (handle, end) = (pair.shared_file().await?, Shutdown::new());
+        let operator = pair.world.context.connect(OPERATOR, end.signal()).await?;
+        lock(pair.hard, handle).await?;
+        pair.cut("");
+        let eviction = async {
+            let began = pair.env.now();
+            operator.evict(vec![pair.hard.files.client().id]).await?;
+            pair.replace_under_lock().await?;
+            pair.repair();
+            pair.cut("meta");
+            pair.cut(&manager::name(0));
+            Ok::<_, Status>((pair.env.now() - began).as_secs())
+        };
+        let seconds = join(
+            pair.env
+                .timeout(MINUTE, write(pair.hard, handle, b'1', false)),
+            eviction,
+        )
+        .await
+        .1?;
+        Ok((pair.first_byte().await?, seconds))
+    })
+}
+
+/// Appends under a lock and makes directories, and returns the bytes that were acknowledged.
+async fn job(pair: &Pair<'_>, name: u8, handle: HandleId) -> (Vec<u8>, Result<(), Status>) {
+    let (files, mut done, root) = (&pair.hard.files, Vec::new(), Identity::root());
+    for byte in b'a'..=b'p' {
+        let step = async {
+            write(pair.hard, handle, byte, true).await?;
+            done.push(byte);
+            files
+                .mkdir(
+                    &root,
+                    files.top(),
+                    &[name, byte],
+                    NewMode {
+                        mode: 0o755,
+                        umask: 0,
+                    },
+                )
+                .await
+        };
+        if let Err(status) = step.await {
+            return (done, Err(status));
+        }
+    }
+    (done, Ok(()))
+}
+
+/// Two jobs run while the network loses messages and then fails for up to so many minutes. The first
+/// is killed meanwhile. The second must see no error, and nothing may be missing or there twice.
+pub fn jobs_in_an_outage(seed: u64, minutes_max: u32) -> Result<(), String> {
+    with_pair(seed, None, async |pair| {
+        let (env, network, mut jobs) = (pair.env, &pair.world.context.network, Vec::new());
+        let random = |longest: Duration| {
+            env.sleep(longest.mul_f64((env.random_below(1000) as f64 / 1e3).powi(2)))
+        };
+        for name in *b"12" {
+            let (handle, _) = pair.hard.create(&[name], Access::ReadWrite).await?;
+            lock(pair.hard, handle).await?;
+            jobs.push((name, handle, Arc::<Departures>::default()));
+        }
+        network.set_faults(LinkFaults {
+            delay_max: SECOND / 50,
+            lost: 10,
+            doubled: 50,
+            again_max: SECOND,
+            reset: 50,
+        });
+        let outage = async {
+            random(SECOND).await;
+            let names = pair.world.names();
+            names
+                .iter()
+                .for_each(|from| names.iter().for_each(|to| network.cut(from, to)));
+            let kill = async {
+                random(MINUTE).await;
+                jobs[0].2.leave(0)
+            };
+            join(kill, async {
+                random(minutes_max * MINUTE).await;
+                pair.repair()
+            })
+            .await
+        };
+        let running = jobs
+            .iter()
+            .map(|(name, handle, departures)| program(departures).run(job(&pair, *name, *handle)));
+        let (results, _killed) = join(join_all(running), outage).await;
+        results[1].1.clone()?;
+        for ((name, handle, _), (done, _)) in jobs.iter().zip(results) {
+            pair.hard.close(*handle).await?;
+            let found = Vec::from_iter(
+                pair.other
+                    .read(&[*name])
+                    .await?
+                    .into_iter()
+                    .take_while(|it| *it != 0),
+            );
+            if !found.starts_with(&done)
+                || !found.is_sorted_by(|a, b| a + 1 == *b)
+                || found.len() > done.len() + 1
+            {
+                return Err(Status::new(
+                    StatusCode::Internal,
+                    format!("{done:?} was appended, and the file has {found:?}"),
+                ));
+            }
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,59 @@
+//! Hard mounts and evictions.
+
+use common::{env::Mistake, testing::by_effort};
+use sim::directed::outages;
+use types::status::StatusCode;
+
+/// Checks protocol HM3.
+#[test]
+fn an_old_request_never_runs_twice() {
+    assert_eq!(outages::old_unlink(22, None), Ok((Ok(()), true)));
+    assert_eq!(
+        outages::old_unlink(41, None),
+        Ok((Err(StatusCode::Abandoned), true))
+    );
+    assert_eq!(
+        outages::old_unlink(41, Some(Mistake::RunOldRequest)),
+        Ok((Ok(()), false))
+    );
+}
+
+/// Checks protocol HM4.
+#[test]
+fn waiting_extends_no_lock() {
+    assert_eq!(
+        [None, Some(Mistake::TrustOldLocks)].map(outages::write_under_a_lost_lock),
+        [Ok('2'), Ok('1')]
+    );
+}
+
+/// Checks protocol HM6.
+#[test]
+fn the_write_of_a_killed_program_is_cancelled() {
+    assert_eq!(
+        [None, Some(Mistake::RepeatAbandoned)].map(outages::write_of_a_killed_program),
+        [Ok('2'), Ok('1')]
+    );
+}
+
+/// Checks protocol FA4.
+#[test]
+fn an_evicted_client_loses_its_lock_and_writes_nothing() {
+    assert_eq!(
+        [None, Some(Mistake::ServeEvicted)].map(outages::write_of_an_evicted_client),
+        [Ok(('2', 2)), Ok(('1', 2))]
+    );
+}
+
+/// Checks protocol HM1.
+#[test]
+fn a_sample_of_seeds_with_outages_breaks_no_rule() {
+    for seed in 1..=by_effort(4, 60, 20_000) {
+        let minutes = if seed % 20 == 0 { 180 } else { 5 };
+        assert_eq!(
+            outages::jobs_in_an_outage(seed, minutes),
+            Ok(()),
+            "seed {seed}"
+        );
+    }
+}

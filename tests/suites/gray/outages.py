@@ -1,0 +1,152 @@
+"""Hard mounts, killed programs and evictions. Each scenario yields what has gone wrong."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+from load import content, start_loads
+from suite import PROGRAM, PYTHON, admin, penstock, put, run, until
+
+OPEN = """
+import fcntl, mmap, os, signal
+file, direct, log = (os.open("file", os.O_RDWR | it) for it in (0, os.O_DIRECT, os.O_APPEND))
+pages, block = mmap.mmap(file, 0, prot=mmap.PROT_READ), mmap.mmap(-1, 4096)
+signal.signal(signal.SIGALRM, lambda *_: None), signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)
+"""
+CALLS = {
+    "read": "assert os.pread(file, 1, 0) == b'\\1'",
+    "mapping": "assert pages[0] == 1",
+    "stat": "os.stat('other')",
+    "list": "assert len(os.listdir()) == 2",
+    "append": "os.write(log, b'x'); os.fsync(log); assert os.fstat(log).st_size % 4096 == 1",
+    "write": "os.pwrite(direct, block, 0)",
+    "fsync": "os.pwrite(file, b'x', 0); os.fsync(file)",
+    "truncate": "os.ftruncate(file, 1)",
+    "rename": "os.rename('other', 'file')",
+    "unlink": "os.unlink('file')",
+    "create": "os.open('new', os.O_CREAT | os.O_EXCL | os.O_WRONLY)",
+    "mkdir": "os.mkdir('new')",
+    "chmod": "os.fchmod(file, 0o600)",
+    "lock": "fcntl.lockf(file, fcntl.LOCK_EX)",
+}
+LOCKED = CALLS["lock"], f"{CALLS['fsync']}; {CALLS['write']}; fcntl.lockf(file, fcntl.LOCK_UN)"
+
+
+def prepare(world, name, before, call):
+    """Starts a program on the first mount, which makes its call when its input ends."""
+    own, other = (it.dir / name for it in world.mounts)
+    if not other.exists():
+        other.mkdir()
+        put(other / "file", content(0))
+        put(other / "other", content(0))
+    code = f"{OPEN}{before}\nprint(flush=True); os.read(0, 1)\n{call}\nos._exit(0)"
+    job = subprocess.Popen([PYTHON, "-I", "-c", code], cwd=own, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert job.stdout.readline() == b"\n", job.stdout.read()
+    return job
+
+
+def begin(jobs):
+    for job in jobs:
+        job.stdin.close()
+
+
+def failures(jobs):
+    return [f"{name}: {job.returncode} {job.stdout.read().decode()}" for name, job in jobs.items() if job.wait(60)]
+
+
+def seconds(work):
+    began = time.monotonic()
+    work()
+    return time.monotonic() - began
+
+
+def outage(world):
+    """Also the sessions of the mounts end in this time."""
+    loads = start_loads(world)
+    jobs = {name: prepare(world, name, "", call) for name, call in CALLS.items()} | {"locked": prepare(world, "locked", *LOCKED)}
+    status = Path(f"/proc/{world.mounts[0].children()[0]}/status")
+    with world.repairs:
+        for host in world.managers + world.metas + world.storage:
+            host.pause()
+        begin(jobs.values())
+        memory = [time.sleep(it) or int(re.search(r"RssAnon:\s*(\d+)", status.read_text())[1]) for it in (30, 100)]
+    after = seconds(lambda: [job.wait(60) for job in jobs.values()])
+    yield from failures(jobs)
+    yield from (error for load in loads.values() for error in json.loads(load.communicate(timeout=90)[0])[1])
+    if memory[1] > memory[0] + 8192:
+        yield f"the memory of the mount has grown, in KiB: {memory}"
+    print(f"| All servers stand still for 130 s | {after:.1f} s after the repair | it gets no answer |")
+
+
+def kills(world):
+    longest = 0
+    for kill, hosts in (signal.SIGKILL, world.metas + world.storage), (signal.SIGTERM, world.storage), (signal.SIGQUIT, world.metas):
+        killed = {f"{kill.name}-{name}": call for name, call in CALLS.items()}
+        killed = {name: prepare(world, name, "signal.signal(signal.SIGQUIT, signal.SIG_DFL); os.stat('other')", call) for name, call in killed.items()}
+        later = {name: prepare(world, name, "", "file = os.open('file', os.O_WRONLY | os.O_CREAT); os.write(file, b'later'); os.fsync(file)") for name in killed}
+        with world.repairs:
+            for host in hosts:
+                host.pause()
+            begin(killed.values())
+            time.sleep(0.5)
+            for job in killed.values():
+                job.send_signal(kill)
+            longest = max(longest, seconds(lambda: [job.wait(10) for job in killed.values()]))
+            begin(later.values())
+            time.sleep(0.5)
+        yield from failures(later)
+        world.until_healthy()
+        yield from (f"{name} has undone a later write" for name in killed for it in world.mounts if not (it.dir / name / "file").read_bytes().startswith(b"later"))
+    if longest > 1:
+        yield "killed programs have stayed too long"
+    print(f"| Programs are killed in an outage | they end after {longest:.1f} s | |")
+
+
+def giving_up(world):
+    """A soft mount, and an unmount by force."""
+    host, soft = world.mounts[0], Path("soft").resolve()
+    soft.mkdir()
+    penstock("mount", soft, "-o", "soft=2", "--log-file", "soft.log")
+    job, file = prepare(world, "forced", "", CALLS["fsync"]), os.open(soft / "file", os.O_CREAT | os.O_WRONLY | os.O_SYNC)
+    os.write(file, b"x")
+    with world.repairs:
+        for it in world.metas + world.storage:
+            it.pause()
+        begin([job])
+        for command in ["/bin/echo"], ["ls", soft / "forced"]:
+            if b"Input/output" not in subprocess.run(command, stdout=file, stderr=subprocess.PIPE, timeout=30).stderr:
+                yield f"{command} has not failed on the soft mount"
+        began = time.monotonic()
+        said = subprocess.run([PROGRAM, "umount", "--force", host.dir], capture_output=True, text=True)
+        codes, took = [said.returncode, job.wait(10), host.process.wait(20)], time.monotonic() - began
+    if 0 in codes or "forced/file" not in said.stderr or took > 10:
+        yield f"the exit codes are {codes}, and the command has said: {said.stderr}"
+    print(f"| `umount -f` in an outage | the mount ends after {took:.1f} s | |")
+
+
+def eviction(world):
+    stuck, other = world.mounts
+    job = prepare(world, "held", LOCKED[0], "os.write(os.open('new', os.O_CREAT | os.O_WRONLY), b'x'); " + LOCKED[1])
+    with world.repairs:
+        world.cut(stuck, *world.storage)
+        begin([job])
+        time.sleep(1)
+        waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.stat('new'); os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=other.dir / "held")
+        words = until("the stuck client", lambda: next((it for it in world.problems() if re.match("requests-stuck.*gpu1", it)), None), limit=20, pause=0.5)
+        evict = "admin", "client", "evict", next(it["id"] for it in admin("client", "list") if it["key"] == stuck.name)
+        if subprocess.run([PROGRAM, *evict], capture_output=True).stdout.count(b"inode") != 2 or waiter.poll() is not None:
+            yield "the command has not only listed the files"
+        took = seconds(lambda: (penstock(*evict, "--accept-loss"), waiter.wait(60)))
+        if "Input/output" not in str(failures({"evicted": job})) or waiter.returncode or took > 10:
+            yield "the evicted program has not got EIO, or the other one not its lock in time"
+    world.until_healthy()
+    if not run("dd", f"if={other.dir}/held/file", "bs=4k", "iflag=direct").startswith("later"):
+        yield "the evicted client has written"
+    print(f"| Others wait for a mount that reaches no storage node | {took:.1f} s after `admin client evict` | {words.split(' (')[0].replace(str(stuck.dir.parent), '...')} |")
+
+
+ALL = {"outage": outage, "kills": kills, "giving-up": giving_up, "eviction": eviction}

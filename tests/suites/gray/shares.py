@@ -1,0 +1,76 @@
+"""Users that share slow disks. Each scenario yields what has gone wrong.
+
+As a program, it makes random I/Os through a ring, and prints their rate and their 99th percentile in seconds.
+usage: shares.py FILE LIBRARY USER DEPTH BYTES
+"""
+
+import ctypes
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from load import LIBRARY, content
+from suite import IS_LONG, PYTHON, admin, put
+
+LENGTH = 16 << 20
+
+
+def flood(path, library, user, depth, length):
+    library, size, mount, file = ctypes.CDLL(library), ctypes.c_size_t, os.path.dirname(path).encode(), os.open(path, os.O_RDONLY)
+    os.setuid(user)
+    memory, ring, results = ((ctypes.c_int64 * (128 + 3 * depth))() for _ in range(3))
+    assert library.hf3fs_reg_fd(file, size(0)) <= 0
+    assert library.hf3fs_iovcreate(memory, mount, size(depth * length), size(0), -1) == library.hf3fs_iorcreate(ring, mount, depth, True, 0, -1) == 0
+    first, free, began, times = time.monotonic(), range(depth), {}, []
+    while time.monotonic() < first + 8:
+        for slot in free:
+            offset, began[slot] = random.randrange(0, LENGTH, length), time.monotonic()
+            assert library.hf3fs_prep_io(ring, memory, True, size(memory[0] + slot * length), file, size(offset), size(length), size(slot)) >= 0
+        library.hf3fs_submit_ios(ring)
+        count, now = library.hf3fs_wait_for_ios(ring, results, depth, 1, None), time.monotonic()
+        assert set(results[1 : 3 * count : 3]) == {length}
+        free = results[2 : 3 * count : 3]
+        times += [now - began[slot] for slot in free if first + 2 < now < first + 7]
+    print(json.dumps([len(times) / 5, sorted(times)[len(times) * 99 // 100]]))
+
+
+def floods(world):
+    def measure(*depths):
+        commands = ([*world.mounts[0].enter, PYTHON, __file__, path, LIBRARY, str(1000 + user), str(depth), "4096"] for user, depth in enumerate(depths))
+        return [json.loads(it.communicate()[0]) for it in [subprocess.Popen(it, stdout=subprocess.PIPE) for it in commands]]
+
+    path, rate = world.mounts[0].dir / "file", 300
+    put(path, content(0, LENGTH))
+    with world.repairs:
+        for host in world.storage:
+            host.throttle(riops=rate)
+        (alone,), (deep, shallow), (large, small) = measure(512), measure(512, 16), measure(512, 1)
+    print(f"| One user floods slow disks with a ring | it gets {100 * alone[0] / (4 * rate):.0f} % of them | |")
+    print(f"| Two users do so, with depths of 16 and 512 | they get {shallow[0]:.0f} and {deep[0]:.0f} reads a second | |")
+    print(f"| A small job reads beside the flood | {1000 * small[1]:.0f} ms, and the flood {1000 * large[1]:.0f} ms (99th percentile) | |")
+    # The kernel grants a throttled disk its operations up to 100 ms apart.
+    if alone[0] < 0.97 * 4 * rate or not 1 / 1.5 <= deep[0] / shallow[0] <= 1.5 or small[1] > 0.13:
+        yield "the shares are not fair"
+
+
+def disk_burst(world):
+    """Programs write at once what the disks need 10 s or 2 minutes for."""
+    length, chains, before = (80 if IS_LONG else 7) << 20, admin("chain", "list"), sum(it.received() for it in world.storage)
+    with world.repairs, ThreadPoolExecutor(8) as pool:
+        for host in world.storage:
+            host.throttle(wbps=4 << 20)
+        began = time.monotonic()
+        list(pool.map(lambda it: put(world.mounts[0].dir / str(it), content(it, length)), range(8)))
+        took, ratio, problems = time.monotonic() - began, (sum(it.received() for it in world.storage) - before) / (24 * length), world.problems()
+    if ratio > 1.1 or admin("chain", "list") != chains:
+        yield "too many bytes were sent, or chains have changed"
+    print(f"| Programs write {length >> 17} MiB at once to disks of 4 MiB/s | done in {took:.0f} s, with {ratio:.2f} times the bytes | {'; '.join(problems) or 'healthy'} |")
+
+
+ALL = {"floods": floods, "disk-burst": disk_burst}
+if __name__ == "__main__":
+    flood(*sys.argv[1:3], *map(int, sys.argv[3:]))
