@@ -55,9 +55,9 @@ pub(crate) struct ServeArgs {
     /// is taken].
     #[arg(long, value_name = "HOST:PORT", requires = "data")]
     pub(crate) listen: Option<String>,
-    /// An address that other machines use, or a network like 10.1.0.0/16 in which to find it. Repeat
-    /// it for each network card, up to 8 times: data is spread over all of them, and any may fail
-    /// [default: --listen, or the address of this machine towards the managers].
+    /// An address that other machines use, or a network like 10.1.0.0/16 in which to find it.
+    /// Repeat it for each network card, up to 8 times: data is spread over all of them, and any may
+    /// fail [default: --listen, or the address of this machine towards the managers].
     #[arg(long, value_name = "HOST:PORT|NETWORK", requires = "data")]
     pub(crate) advertise: Vec<String>,
     /// The address of the page, /metrics, /healthz and /readyz. They need no key [default:
@@ -181,8 +181,8 @@ pub(crate) struct UmountArgs {
     /// LOSS: this does not wait for data, and reports no errors.
     #[arg(long)]
     pub(crate) lazy: bool,
-    /// End the mount within 10 s, also in an outage. All calls that wait fail. DATA LOSS: what cannot be
-    /// sent within 5 s is given up, and these files are listed.
+    /// End the mount within 10 s, also in an outage. All calls that wait fail. DATA LOSS: what
+    /// cannot be sent within 5 s is given up, and these files are listed.
     #[arg(long, short, conflicts_with = "lazy")]
     pub(crate) force: bool,
 }

@@ -315,9 +315,9 @@ impl Renewals {
     async fn renew(&self, session: &ClientSession, deadline: Instant) -> Result<(), Status> {
         let (sent, clock) = (self.env.now_with_suspends(), monotonic_ns());
         let renewed = self.mgmtd.call::<ExtendClientSession>(session, deadline);
-        self.meta
-            .granted()
-            .set_grant(renewed.await.inspect_err(|it| self.meta.note_failure(it))?);
+        let renewed = renewed.await;
+        self.meta.note_renewal(renewed.as_ref().err());
+        self.meta.granted().set_grant(renewed?);
         self.mgmtd.session().renewed(sent);
         let Some(losses) = self.mgmtd.session().to_keep() else {
             return Ok(());

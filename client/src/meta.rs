@@ -90,6 +90,7 @@ struct Shared {
     granted: Granted,
     servers: Servers,
     is_evicted: AtomicBool,
+    is_unlisted: AtomicBool,
 }
 
 impl MetaClient {
@@ -116,6 +117,7 @@ impl MetaClient {
             origins,
             granted: Granted::default(),
             is_evicted: AtomicBool::new(false),
+            is_unlisted: AtomicBool::new(false),
             servers: Servers::new(env, client, handover),
         };
         Self {
@@ -138,6 +140,19 @@ impl MetaClient {
         if status.code == StatusCode::Evicted {
             self.shared.is_evicted.store(true, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn note_renewal(&self, failure: Option<&Status>) {
+        failure.inspect(|it| self.note_failure(it));
+        self.shared.is_unlisted.store(
+            failure.is_some_and(|it| it.code == StatusCode::NotListed),
+            Ordering::Relaxed,
+        );
+    }
+
+    /// Whether the managers have refused the key of this client at the last renewal of its session.
+    pub fn is_unlisted(&self) -> bool {
+        self.shared.is_unlisted.load(Ordering::Relaxed)
     }
 
     /// Checks that no server has said that this client is evicted (protocol FA4).

@@ -1,4 +1,4 @@
-//! For whom a task sends its requests, and whether that program still waits (protocol FA1, HM6).
+//! The program for which a task sends requests, and whether it still waits (protocol FA1, HM6).
 //!
 //! When a program has left, its operation ends as it would at its time limit, with one exception: a
 //! change that may have reached a server is cancelled under its tag or id, and the operation goes

@@ -200,8 +200,8 @@ impl Adapter {
         }
     }
 
-    /// Handles a request when its file is ready. If its program leaves before, it is dropped, unless it
-    /// has locks to release.
+    /// Handles a request when its file is ready. If its program leaves before, it is dropped,
+    /// unless it has locks to release.
     fn postpone(
         &self,
         request: &Request<'_>,

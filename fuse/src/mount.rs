@@ -339,8 +339,8 @@ impl Mount {
             rings.end().await;
         }
         let unwritten = self.core.files.disconnect().await;
-        // Last, because data that programs have written may be sent only while a server says that it is
-        // not too old (protocol LE12).
+        // Last, because data that programs have written may be sent only while a server says that
+        // it is not too old (protocol LE12).
         let leases = self.leases.lock().take();
         if let Some((end, follows)) = leases {
             end.trigger();

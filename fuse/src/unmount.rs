@@ -23,7 +23,8 @@ pub fn unmount_lazy(point: &Path) -> Result<(), MountError> {
     fuse_session::unmount(point, true).map_err(|error| refused(point, &error))
 }
 
-/// Makes all calls fail that wait for the mount with this `major:minor`, and releases its directory.
+/// Makes all calls fail that wait for the mount with this `major:minor`, and releases its
+/// directory.
 ///
 /// # Errors
 /// When the system refuses.

@@ -76,6 +76,10 @@ pub(crate) async fn run(
     handover.attach(other, left);
     let client = connect(env, args, cluster, config, &handover, &shutdown).await;
     let client = client.map_err(|error| match error.downcast_ref::<Status>() {
+        Some(status) if status.code == StatusCode::Evicted => {
+            tracing::error!(%status, "the mount ends");
+            SaidElsewhere(DATA_LOST).into()
+        }
         Some(status) if has_new_key && status.code == StatusCode::NotListed => {
             SaidElsewhere(KEY_REPLACED).into()
         }

@@ -248,8 +248,8 @@ impl Context {
         self.time_limit.get().copied().unwrap_or(OPERATION_LIMIT)
     }
 
-    /// Lets `work` make steps only while this client is sure of its locks (protocol HM4), and `check`
-    /// passes.
+    /// Lets `work` make steps only while this client is sure of its locks (protocol HM4), and
+    /// `check` passes.
     pub(crate) async fn while_certain<T>(
         &self,
         check: impl Fn() -> Result<(), Status>,
@@ -267,6 +267,12 @@ impl Context {
                 return done;
             }
             self.check_connected().map_err(Status::unknown)?;
+            if self.certain().is_none() && self.client.meta.is_unlisted() {
+                return Err(Status::new(
+                    StatusCode::NotListed,
+                    "the key of this client was removed, and its locks have ended",
+                ));
+            }
         }
     }
 

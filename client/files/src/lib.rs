@@ -331,8 +331,9 @@ impl FileSystem {
         self.ctx.read_ahead.set_limit(bytes);
     }
 
-    /// Replaces the 60 s of all operations, once. With [`NO_LIMIT`](types::timeouts::NO_LIMIT), they wait
-    /// through any outage. In any case, locks then survive an outage if the servers still have them.
+    /// Replaces the 60 s of all operations, once. With [`NO_LIMIT`](types::timeouts::NO_LIMIT),
+    /// they wait through any outage. In any case, locks then survive an outage if the servers still
+    /// have them.
     pub fn set_time_limit(&self, limit: Duration) {
         self.ctx.time_limit.get_or_init(|| limit);
         self.ctx.client.mgmtd.session().ask_before_losses();

@@ -1,5 +1,5 @@
-//! The requests that change locks at the metadata server. They wait for no data, so appends can use
-//! them.
+//! The requests that change locks at the metadata server. They wait for no buffer, so appends can
+//! use them.
 
 use std::{pin::pin, sync::Arc};
 
@@ -23,7 +23,7 @@ pub(crate) const ALL: LockChange = LockChange::Unlock(0, u64::MAX);
 /// a request.
 const RELEASES_MAX: u32 = 10;
 
-/// Sends changes of locks to the metadata server, without waiting for any data.
+/// Sends changes of locks to the metadata server, without waiting for buffered data.
 #[derive(Debug)]
 pub(crate) struct LockRequests {
     pub(crate) ctx: Arc<Context>,
@@ -73,6 +73,9 @@ impl LockRequests {
         change: LockChange,
         is_last_attempt: bool,
     ) -> Result<(), Status> {
+        if matches!(change, LockChange::Unlock(..)) && owner != BORDER_OWNER {
+            crate::operation::wait(self.ctx.env(), self.until_changes_end(inode)).await?;
+        }
         let is_of_program = owner != MANAGER && owner != BORDER_OWNER;
         let _unlocking = match change {
             // Otherwise the lock could be stored after its release.
@@ -105,6 +108,15 @@ impl LockRequests {
                 return Ok(());
             }
         }
+    }
+
+    /// The write of a ring or of a killed program must not come after the next holder (protocol
+    /// HM6).
+    async fn until_changes_end(&self, inode: InodeId) {
+        if let Some(file) = self.ctx.files.get(inode) {
+            drop(file.truncation.write().await);
+        }
+        self.ctx.unsettled.until_settled(inode).await;
     }
 
     /// Waits until the locks of a file are not being stored, and notes that a program releases one

@@ -506,7 +506,8 @@ impl Shared {
         result
     }
 
-    /// Checks that another attempt may be sent. Only a guard keeps an old update from running twice.
+    /// Checks that another attempt may be sent. Only a guard keeps an old update from running
+    /// twice.
     fn may_repeat(&self, job: &Job<'_>, is_old: bool) -> Result<(), Status> {
         if Requester::has_left() && !self.env.makes_mistake(Mistake::RepeatAbandoned) {
             return Err(Status::abandoned());
@@ -545,7 +546,8 @@ impl Shared {
         let mut chain = job.chain(&map);
         let mut retries = None;
         let (inode, mut first) = (job.chunk.inode, self.env.wall().0);
-        // The replicas may have forgotten the tag by then (protocol HM3). This clock counts suspends.
+        // The replicas may have forgotten the tag by then (protocol HM3). This clock counts
+        // suspends.
         let is_old =
             |first| Duration::from_nanos(self.env.wall().0.saturating_sub(first)) >= SEND_LIMIT;
         loop {

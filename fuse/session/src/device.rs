@@ -227,8 +227,8 @@ impl Device {
         sent.map_err(|error| Errno::from_io_error(&error)) != Err(Some(Errno::NOENT))
     }
 
-    /// Notes that the thread that waits for a request has got a signal. Returns false if the request
-    /// was answered.
+    /// Notes that the thread that waits for a request has got a signal. Returns false if the
+    /// request was answered.
     pub(crate) fn interrupt(&self, number: u64) -> bool {
         self.waiting
             .lock()

@@ -33,19 +33,16 @@ const OWN_END: Duration = Duration::from_secs(2);
 /// Is held back with each change of names. It may replace or remove a file that is being synced.
 pub(super) const ANY_NAME: InodeId = InodeId(u64::MAX);
 
-/// The signals that end a process with a core dump by default, as a mask: QUIT, ILL, TRAP, ABRT,
-/// BUS, FPE, SEGV, XCPU, XFSZ and SYS.
-const WITH_CORE: u64 = mask(&[
-    libc::SIGQUIT,
-    libc::SIGILL,
-    libc::SIGTRAP,
-    libc::SIGABRT,
-    libc::SIGBUS,
-    libc::SIGFPE,
-    libc::SIGSEGV,
-    libc::SIGXCPU,
-    libc::SIGXFSZ,
-    libc::SIGSYS,
+/// The signals that do not end a process by default, as a mask. See signal(7).
+const NOT_FATAL: u64 = mask(&[
+    libc::SIGCHLD,
+    libc::SIGCONT,
+    libc::SIGSTOP,
+    libc::SIGTSTP,
+    libc::SIGTTIN,
+    libc::SIGTTOU,
+    libc::SIGURG,
+    libc::SIGWINCH,
 ]);
 
 const fn mask(signals: &[i32]) -> u64 {
@@ -139,7 +136,7 @@ impl Adapter {
             let threads = BTreeSet::from_iter(waiters.iter().map(|it| it.header.thread));
             let fates = env
                 .blocking(move || {
-                    BTreeMap::from_iter(threads.into_iter().map(|it| (it, is_dying(it))))
+                    BTreeMap::from_iter(threads.into_iter().map(|it| (it, find_fatal_signal(it))))
                 })
                 .await;
             for waiter in waiters {
@@ -155,7 +152,8 @@ impl Adapter {
                     + OWN_END * u32::from(effect == Effect::Nothing);
                 if fates[&thread] == Some(true) {
                     dying.insert(thread, now);
-                    // The program never sees it. If a lookup gets EINTR, older kernels drop the name.
+                    // The program never sees it. If a lookup gets EINTR, older kernels drop the
+                    // name.
                     self.abandon(waiter, libc::ENOMEM);
                 } else if now >= first + limit && effect != Effect::Lock {
                     tracing::warn!(
@@ -172,7 +170,7 @@ impl Adapter {
 }
 
 /// Whether a signal ends a thread. `None` if the thread cannot be seen. Blocks.
-fn is_dying(thread: u32) -> Option<bool> {
+fn find_fatal_signal(thread: u32) -> Option<bool> {
     let status = threads::status(thread);
     if status.is_empty() {
         return (!threads::is_hidden(thread)).then_some(false);
@@ -196,7 +194,7 @@ fn is_dying(thread: u32) -> Option<bool> {
 }
 
 /// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns
-/// the signals that end a process without a core dump into SIGKILL for each thread.
+/// such a signal into SIGKILL only if it dumps no core, and no other one is pending.
 fn is_killed(status: &str) -> bool {
     let mask_of = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -205,7 +203,9 @@ fn is_killed(status: &str) -> bool {
     };
     let pending = mask_of("SigPnd:") | mask_of("ShdPnd:");
     let harmless = mask_of("SigBlk:") | mask_of("SigIgn:") | mask_of("SigCgt:");
-    pending & (mask(&[libc::SIGKILL]) | WITH_CORE & !harmless) != 0
+    // A debugger can discard all others.
+    let is_traced = mask_of("TracerPid:") != 0;
+    pending & mask(&[libc::SIGKILL]) != 0 || !is_traced && pending & !(NOT_FATAL | harmless) != 0
 }
 
 #[cfg(test)]
@@ -224,7 +224,9 @@ mod tests {
         assert!(is_killed(&status(&[libc::SIGKILL], &[], &[])));
         assert!(is_killed(&status(&[], &[libc::SIGQUIT], &[])));
         assert!(!is_killed(&status(&[], &[libc::SIGQUIT], &[libc::SIGQUIT])));
-        assert!(!is_killed(&status(&[libc::SIGALRM], &[libc::SIGCHLD], &[])));
+        let timer = [libc::SIGALRM];
+        assert!(!is_killed(&status(&timer, &[libc::SIGCHLD], &timer)));
+        assert!(is_killed(&status(&timer, &[libc::SIGTERM], &timer)));
         assert!(!is_killed(""));
     }
 

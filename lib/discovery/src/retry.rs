@@ -76,7 +76,8 @@ pub fn is_silence(code: StatusCode) -> bool {
     )
 }
 
-/// Whether this is silence or "not now", for which a hard mount waits without a limit (protocol HM2).
+/// Whether this is silence or "not now", for which a hard mount waits without a limit (protocol
+/// HM2).
 pub fn is_outage(code: StatusCode) -> bool {
     use StatusCode as C;
     const NOT_NOW: [C; 14] = [
@@ -368,6 +369,8 @@ mod tests {
     use super::*;
 
     const PERMANENT: &[C] = &[
+        C::Evicted,
+        C::Abandoned,
         C::Internal,
         C::InvalidArgument,
         C::Malformed,

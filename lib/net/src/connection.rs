@@ -215,7 +215,7 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     /// Whether the call fails when its connection makes no progress (protocol GR1). Calls to
     /// managers have short limits instead: in an overload, new connections would add to their load.
-    fn is_watched(&self) -> bool {
+    pub(crate) fn is_watched(&self) -> bool {
         !matches!(
             Service::from_number(self.service),
             Some(Service::Mgmtd | Service::Raft)

@@ -12,6 +12,8 @@ use common::env::Instant;
 const TRUSTED: Duration = Duration::from_millis(600);
 /// Calls wait this long for a check before they turn to another path.
 const PATIENCE: Duration = Duration::from_millis(150);
+/// A small call under way is given up if a check takes this long while another path answers.
+const LOST_AFTER: Duration = Duration::from_millis(400);
 /// A failed path is used again when it has passed all checks for this long.
 const PROBATION: Duration = Duration::from_secs(10);
 /// The longest pause between two checks of a path that is down.
@@ -148,6 +150,32 @@ impl Paths {
         Choice::Use(chosen)
     }
 
+    /// For a call that has no answer yet: whether its path has failed while another one works.
+    /// `check` is that of `choose`.
+    pub(crate) fn is_lost(
+        &mut self,
+        now: Instant,
+        index: usize,
+        mut check: impl FnMut(usize),
+    ) -> bool {
+        if self.paths[index].is_trusted(now) {
+            return false;
+        }
+        for (index, path) in self.paths.iter_mut().enumerate() {
+            if path.check.is_none() && !path.is_trusted(now) {
+                path.check = Some(now);
+                check(index);
+            }
+        }
+        let own = &self.paths[index];
+        let is_silent =
+            own.rank(now) == Rank::Down || own.check.is_some_and(|began| now >= began + LOST_AFTER);
+        // After a pause of the server, all checks end at about the same time.
+        let works =
+            |it: &Path| it.is_trusted(now) && it.checked.is_some_and(|at| now >= at + PATIENCE);
+        is_silent && self.paths.iter().any(works) && self.failed(now, index)
+    }
+
     pub(crate) fn release(&mut self, index: usize, bytes: usize) {
         self.paths[index].bytes_under_way -= bytes;
     }
@@ -247,6 +275,15 @@ mod tests {
         assert_eq!(pair.calls(1, LARGE, [true, false]), [1, 0]);
         pair.calls(12, LARGE, [true; 2]);
         assert_eq!(pair.calls(10, LARGE, [true; 2]), [5, 5]);
+    }
+
+    #[test]
+    fn a_call_is_lost_only_if_another_path_answers() {
+        let Pair(mut paths, began) = Pair::new();
+        let late = began + LOST_AFTER;
+        assert!(!paths.is_lost(began, 0, drop) && !paths.is_lost(late, 0, drop));
+        paths.checked(late, 1, true);
+        assert!(!paths.is_lost(late, 0, drop) && paths.is_lost(late + PATIENCE, 0, drop));
     }
 
     /// An overloaded manager must still get heartbeats (protocol M10).

@@ -28,7 +28,9 @@ pub fn is_connectable(text: &str) -> bool {
     };
     let text = text.strip_prefix("tcp://").unwrap_or(text);
     match (text.parse::<SocketAddr>(), text.rsplit_once(':')) {
-        (Ok(address), _) => !address.ip().is_unspecified() && address.port() > 0,
+        (Ok(address), _) => {
+            !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() > 0
+        }
         (_, Some((host, port))) => is_name(host) && port.parse::<u16>().is_ok_and(|it| it > 0),
         _ => false,
     }
@@ -91,7 +93,7 @@ pub fn advertised_address(entries: &[String], listen: &str) -> Result<String, St
                     .filter(is_inside)
                     .map(|ip| SocketAddr::new(ip, port).to_string()),
             );
-        } else if is_connectable(entry) || entry == listen && entry.starts_with("mem://") {
+        } else if is_connectable(entry) || entry.starts_with("mem://") {
             found.push(entry.to_owned());
         } else {
             return Err(format!(

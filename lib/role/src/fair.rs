@@ -1,8 +1,8 @@
 //! Shares a disk or a server among users, and the share of a user among its clients (protocol FA1
 //! to FA3).
 //!
-//! While one user is alone, nothing waits here and no clock is read. Otherwise the work under way is
-//! limited to what has lately been completed within the horizon. The rest waits, and goes in the
+//! While one user is alone, nothing waits here and no clock is read. Otherwise the work under way
+//! is limited to what has lately been completed within the horizon. The rest waits, and goes in the
 //! order of start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). A user without work
 //! under way never waits, so no user can stop another one.
 
@@ -53,22 +53,22 @@ struct User {
     key: u128,
     served: u64,
     under_way: usize,
-    waiting: BTreeMap<Place, (u64, oneshot::Sender<()>)>,
+    waiting: BTreeMap<Position, (u64, oneshot::Sender<()>)>,
     /// Where the next request of each client starts, if that is behind the first place.
     clients: BTreeMap<ClientId, u64>,
 }
 
 /// The virtual start time among the requests of one user, and a number of its own.
-type Place = (u64, u64);
+type Position = (u64, u64);
 
 /// Work under way, or a place in the queue, until this is dropped.
 #[derive(Debug)]
-pub struct Turn<'a> {
+pub struct Permit<'a> {
     queue: &'a FairQueue,
     env: &'a Env,
     user: Sharer,
     cost: u64,
-    place: Option<Place>,
+    position: Option<Position>,
 }
 
 impl FairQueue {
@@ -93,18 +93,18 @@ impl FairQueue {
         user: Sharer,
         client: ClientId,
         cost: u64,
-    ) -> Option<Turn<'a>> {
+    ) -> Option<Permit<'a>> {
         if user == Sharer::Urgent {
             return None;
         }
         let (user, waits) = self.0.lock().arrive(env, user, client, cost);
-        let (place, released) = waits.unzip();
-        let turn = Turn {
+        let (position, released) = waits.unzip();
+        let permit = Permit {
             queue: self,
             env,
             user,
             cost,
-            place,
+            position,
         };
         if let Some(released) = released {
             let _step = common::trace::step("fair share", common::trace::Subject::None);
@@ -112,18 +112,18 @@ impl FairQueue {
                 .await
                 .expect("the queue keeps the sender while the request waits");
         }
-        Some(turn)
+        Some(permit)
     }
 }
 
-impl Turn<'_> {
+impl Permit<'_> {
     /// Whether it did not begin at once.
     pub fn has_waited(&self) -> bool {
-        self.place.is_some()
+        self.position.is_some()
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         self.queue.0.lock().end(self);
     }
@@ -193,7 +193,7 @@ impl Shares {
         id: Sharer,
         client: ClientId,
         cost: u64,
-    ) -> (Sharer, Option<(Place, oneshot::Receiver<()>)>) {
+    ) -> (Sharer, Option<(Position, oneshot::Receiver<()>)>) {
         let is_another = self.last.replace(id).is_some_and(|last| last != id);
         self.advance(env, is_another);
         let (index, has_room) = (self.index_of(id, client.key_part()), self.has_room());
@@ -211,16 +211,16 @@ impl Shares {
         let first = user
             .waiting
             .first_key_value()
-            .map_or(0, |(place, _)| place.0);
+            .map_or(0, |(position, _)| position.0);
         if user.clients.len() > 2 * user.waiting.len() {
             user.clients.retain(|_, next| *next > first);
         }
         let next = user.clients.entry(client).or_default();
         self.tickets += 1;
-        let (place, (sender, released)) = ((first.max(*next), self.tickets), oneshot::channel());
-        *next = place.0 + cost;
-        user.waiting.insert(place, (cost, sender));
-        (id, Some((place, released)))
+        let (position, (sender, released)) = ((first.max(*next), self.tickets), oneshot::channel());
+        *next = position.0 + cost;
+        user.waiting.insert(position, (cost, sender));
+        (id, Some((position, released)))
     }
 
     fn begin(&mut self, index: usize, cost: u64) {
@@ -238,22 +238,22 @@ impl Shares {
         }
     }
 
-    fn end(&mut self, turn: &Turn<'_>) {
+    fn end(&mut self, permit: &Permit<'_>) {
         let index = self
             .users
             .iter()
-            .position(|it| it.id == turn.user)
-            .expect("a user stays while it has a turn");
-        if turn
-            .place
+            .position(|it| it.id == permit.user)
+            .expect("a user stays while it has a permit");
+        if permit
+            .position
             .and_then(|it| self.users[index].waiting.remove(&it))
             .is_some()
         {
             return;
         }
-        self.advance(turn.env, false);
-        self.done.0 += self.shared.map_or(0.0, |_| turn.cost as f64);
-        self.cost_under_way -= turn.cost;
+        self.advance(permit.env, false);
+        self.done.0 += self.shared.map_or(0.0, |_| permit.cost as f64);
+        self.cost_under_way -= permit.cost;
         self.count_under_way -= 1;
         self.users[index].under_way -= 1;
         if self.users[index].under_way == 0 {
@@ -291,7 +291,7 @@ mod tests {
         let one = async |uid, key: u128| {
             let mut count = 0;
             while env.now() < measured.end {
-                let _turn = queue
+                let _permit = queue
                     .enter(
                         &env,
                         Sharer::User { tree: 0, uid },

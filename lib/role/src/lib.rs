@@ -33,7 +33,7 @@ pub use crate::{
     claim::{ClaimStep, Claimant, Directory, NodeClaim},
     data_disk::DataDisk,
     error::StartError,
-    fair::{FairQueue, OPERATION_COST, Turn},
+    fair::{FairQueue, OPERATION_COST, Permit},
     heartbeat::Reporter,
     key::{read_key, read_or_make_key, sync_name},
     key_store::KeyStore,

@@ -24,7 +24,7 @@ pub struct StoredMap {
 }
 
 impl Versioned for StoredMap {
-    const VERSION: u16 = 5;
+    const VERSION: u16 = 6;
 }
 
 impl StoredMap {
@@ -70,7 +70,7 @@ mod tests {
         let bytes = stored.to_bytes();
         assert_eq!(
             bytes[..bytes.len() - 4],
-            [5, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0]
+            [6, 0, 5, 1, 6, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0]
         );
         assert_eq!(StoredMap::from_bytes(&bytes).unwrap(), stored);
         for index in 0..bytes.len() {

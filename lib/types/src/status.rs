@@ -82,8 +82,8 @@ status_codes! {
     NotListed = 11, LATER;
     /// EIO: an operator has evicted the client (protocol FA4).
     Evicted = 12, Retry::Never;
-    /// EIO: the request is not carried out any more, because its program has ended, or because it is
-    /// too old to tell whether it has run (protocol HM3, HM6).
+    /// EIO: the request is not carried out any more, because its program has ended, or because it
+    /// is too old to tell whether it has run (protocol HM3, HM6).
     Abandoned = 13, Retry::Never;
 
     // 100..199: mgmtd.

@@ -330,7 +330,7 @@ fn storage_messages() {
             checksum: Checksum(6),
             tag: None,
         },
-        "01020bac020280804004010105000600",
+        "01020bac02028080400401010500060001",
     );
     on_the_wire(
         &storage::AdoptChannelsRequest {

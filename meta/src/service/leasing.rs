@@ -157,9 +157,10 @@ impl Namespace {
         incoming: &Incoming,
         call: &mut dyn Call,
     ) -> Result<Vec<u8>, Status> {
-        /// A request that takes longer waits for a recall or a chain, and leaves its place to others.
-        const TURN_MAX: Duration = Duration::from_millis(100);
-        let turn = self
+        /// A request that takes longer waits for a recall or a chain, and leaves its place to
+        /// others.
+        const HELD_MAX: Duration = Duration::from_millis(100);
+        let permit = self
             .queue
             .enter(
                 &self.env,
@@ -169,10 +170,12 @@ impl Namespace {
             )
             .await;
         let mut answer = pin!(self.answer_now(incoming, call));
-        if let Ok(answered) = self.env.timeout(TURN_MAX, &mut answer).await {
+        if self.queue.window().is_some()
+            && let Ok(answered) = self.env.timeout(HELD_MAX, &mut answer).await
+        {
             return answered;
         }
-        drop(turn);
+        drop(permit);
         answer.await
     }
 

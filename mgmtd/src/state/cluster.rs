@@ -76,7 +76,7 @@ pub(crate) struct Cluster {
 pub(crate) const NEVER_SERVED: ChainVersion = ChainVersion(0);
 
 impl Versioned for Cluster {
-    const VERSION: u16 = 11;
+    const VERSION: u16 = 12;
 }
 
 impl Default for Cluster {
@@ -441,7 +441,7 @@ mod tests {
         let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0b00030000010707000103613a31010172010000010101070201010901010101010100010100010301030101010002020107030104050101010101010100000000000000000000000000000000000000000002010002ae88fabb0a";
+        let pinned = "0c00030000010707000103613a3101017201000001010107020101090101010101010001010001030103010101000202010703010405010101010101010000000000000000000000000000000000000000000002010002ae88fabb0a";
         assert_eq!(hex, pinned);
     }
 }

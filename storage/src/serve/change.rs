@@ -165,7 +165,7 @@ async fn write(node: &Node, target: &Target, new: &NewVersion) -> Result<Made, N
         new.sharer
     };
     let cost = OPERATION_COST + u64::from(new.change.payload_length().unwrap_or(0));
-    let _turn = target
+    let _permit = target
         .disk
         .queue
         .enter(

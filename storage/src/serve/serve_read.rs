@@ -7,7 +7,7 @@ use std::time::Duration;
 use common::env::{Instant, Mistake};
 use engine::{EngineError, ReadVersion};
 use net::{Incoming, Push, SharedBuf};
-use role::{OPERATION_COST, Turn};
+use role::{OPERATION_COST, Permit};
 use types::{
     capability::Right,
     checksum::Checksum,
@@ -214,7 +214,7 @@ async fn take(
     // them.
     let wanted = item.length.min(length - item.offset);
     let push_permit = incoming.permit_push(wanted as usize).await?;
-    let turn = turn(
+    let permit = permit(
         node,
         &target.disk,
         incoming,
@@ -224,7 +224,7 @@ async fn take(
     let read = engine
         .read(key, read_version, item.offset, item.length)
         .await;
-    drop(turn);
+    drop(permit);
     let out = match read {
         Ok(out) if out.version == version => out,
         Ok(_) => return Ok(None),
@@ -243,23 +243,23 @@ async fn take(
 }
 
 /// Waits until the disk is free for the user of a request.
-async fn turn<'a>(
+async fn permit<'a>(
     node: &'a Node,
     disk: &'a Disk,
     incoming: &Incoming,
     cost: u64,
-) -> Result<Option<Turn<'a>>, Status> {
-    let turn = disk
+) -> Result<Option<Permit<'a>>, Status> {
+    let permit = disk
         .queue
         .enter(&node.env, incoming.sharer(), incoming.caller.client, cost)
         .await;
-    if turn.as_ref().is_some_and(Turn::has_waited) && node.env.now() >= incoming.deadline {
+    if permit.as_ref().is_some_and(Permit::has_waited) && node.env.now() >= incoming.deadline {
         return Err(Status::new(
             StatusCode::DeadlineExceeded,
             "the disk was busy until the deadline",
         ));
     }
-    Ok(turn)
+    Ok(permit)
 }
 
 fn push_of(item: &ReadItem, data: SharedBuf) -> Push {

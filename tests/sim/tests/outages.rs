@@ -6,7 +6,8 @@ use types::status::StatusCode;
 
 /// Checks protocol HM3.
 #[test]
-fn an_old_request_never_runs_twice() {
+#[ignore = "the suite `simulation` runs it"]
+fn every_planted_mistake_with_old_requests_is_found() {
     assert_eq!(outages::old_unlink(22, None), Ok((Ok(()), true)));
     assert_eq!(
         outages::old_unlink(41, None),

@@ -85,7 +85,7 @@ def outage(world):
 def kills(world):
     longest = 0
     for kill, hosts in (signal.SIGKILL, world.metas + world.storage), (signal.SIGTERM, world.storage), (signal.SIGQUIT, world.metas):
-        killed = {f"{kill.name}-{name}": call for name, call in CALLS.items()}
+        killed = {f"{kill.name}-{name}": f"{call}; import time; time.sleep(60)" for name, call in CALLS.items()}
         killed = {name: prepare(world, name, "signal.signal(signal.SIGQUIT, signal.SIG_DFL); os.stat('other')", call) for name, call in killed.items()}
         later = {name: prepare(world, name, "", "file = os.open('file', os.O_WRONLY | os.O_CREAT); os.write(file, b'later'); os.fsync(file)") for name in killed}
         with world.repairs:
@@ -95,7 +95,11 @@ def kills(world):
             time.sleep(0.5)
             for job in killed.values():
                 job.send_signal(kill)
-            longest = max(longest, seconds(lambda: [job.wait(10) for job in killed.values()]))
+            began = time.monotonic()
+            while (alive := {name: it for name, it in killed.items() if it.poll() is None}) and time.monotonic() < began + 5:
+                time.sleep(0.02)
+            longest = max(longest, time.monotonic() - began)
+            yield from (f"{name} stays in {Path(f'/proc/{it.pid}/stack').read_text()}" for name, it in alive.items())
             begin(later.values())
             time.sleep(0.5)
         yield from failures(later)
@@ -121,7 +125,7 @@ def giving_up(world):
             if b"Input/output" not in subprocess.run(command, stdout=file, stderr=subprocess.PIPE, timeout=30).stderr:
                 yield f"{command} has not failed on the soft mount"
         began = time.monotonic()
-        said = subprocess.run([PROGRAM, "umount", "--force", host.dir], capture_output=True, text=True)
+        said = subprocess.run([*host.enter, PROGRAM, "umount", "--force", host.dir], capture_output=True, text=True)
         codes, took = [said.returncode, job.wait(10), host.process.wait(20)], time.monotonic() - began
     if 0 in codes or "forced/file" not in said.stderr or took > 10:
         yield f"the exit codes are {codes}, and the command has said: {said.stderr}"

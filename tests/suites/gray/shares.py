@@ -26,7 +26,7 @@ def flood(path, library, user, depth, length):
     assert library.hf3fs_reg_fd(file, size(0)) <= 0
     assert library.hf3fs_iovcreate(memory, mount, size(depth * length), size(0), -1) == library.hf3fs_iorcreate(ring, mount, depth, True, 0, -1) == 0
     first, free, began, times = time.monotonic(), range(depth), {}, []
-    while time.monotonic() < first + 8:
+    while time.monotonic() < first + 13:
         for slot in free:
             offset, began[slot] = random.randrange(0, LENGTH, length), time.monotonic()
             assert library.hf3fs_prep_io(ring, memory, True, size(memory[0] + slot * length), file, size(offset), size(length), size(slot)) >= 0
@@ -34,8 +34,8 @@ def flood(path, library, user, depth, length):
         count, now = library.hf3fs_wait_for_ios(ring, results, depth, 1, None), time.monotonic()
         assert set(results[1 : 3 * count : 3]) == {length}
         free = results[2 : 3 * count : 3]
-        times += [now - began[slot] for slot in free if first + 2 < now < first + 7]
-    print(json.dumps([len(times) / 5, sorted(times)[len(times) * 99 // 100]]))
+        times += [now - began[slot] for slot in free if first + 4 < now < first + 12]
+    print(json.dumps([len(times) / 8, sorted(times)[len(times) * 99 // 100]]))
 
 
 def floods(world):
@@ -43,7 +43,7 @@ def floods(world):
         commands = ([*world.mounts[0].enter, PYTHON, __file__, path, LIBRARY, str(1000 + user), str(depth), "4096"] for user, depth in enumerate(depths))
         return [json.loads(it.communicate()[0]) for it in [subprocess.Popen(it, stdout=subprocess.PIPE) for it in commands]]
 
-    path, rate = world.mounts[0].dir / "file", 300
+    path, rate = world.mounts[0].dir / "file", 80
     put(path, content(0, LENGTH))
     with world.repairs:
         for host in world.storage:
@@ -52,8 +52,8 @@ def floods(world):
     print(f"| One user floods slow disks with a ring | it gets {100 * alone[0] / (4 * rate):.0f} % of them | |")
     print(f"| Two users do so, with depths of 16 and 512 | they get {shallow[0]:.0f} and {deep[0]:.0f} reads a second | |")
     print(f"| A small job reads beside the flood | {1000 * small[1]:.0f} ms, and the flood {1000 * large[1]:.0f} ms (99th percentile) | |")
-    # The kernel grants a throttled disk its operations up to 100 ms apart.
-    if alone[0] < 0.97 * 4 * rate or not 1 / 1.5 <= deep[0] / shallow[0] <= 1.5 or small[1] > 0.13:
+    # The kernel grants a throttled disk its operations up to 100 ms apart. Clients read up to 5 % of the ranges twice (protocol D5).
+    if alone[0] * 1.05 < 0.97 * 4 * rate or not 1 / 1.5 <= deep[0] / shallow[0] <= 1.5 or small[1] > 0.13:
         yield "the shares are not fair"
 
 

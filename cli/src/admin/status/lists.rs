@@ -27,7 +27,8 @@ Examples:
   penstock admin client list
   penstock admin client list --json     [{id, key, host, mount_point, release, description, load}]")]
     List,
-    /// Shut a client out, so that others get its files and locks. DATA LOSS: what it has not sent is lost.
+    /// Shut a client out, so that others get its files and locks. DATA LOSS: what it has not sent
+    /// is lost.
     #[command(after_help = "\
 This is for a client that cannot write, but still holds files for which others wait. `penstock status`
 names it. Its programs get EIO from then on, and it has to be mounted again. Without --accept-loss,
@@ -35,8 +36,8 @@ this only lists the files. `find DIR -inum NUMBER` finds their names.
 
 Examples:
   penstock admin client list
-  penstock admin client evict ID
-  penstock admin client evict ID --accept-loss")]
+  penstock admin client evict 7c1e4a90d2b35f68a1c04e7d9b2f6a35
+  penstock admin client evict 7c1e4a90d2b35f68a1c04e7d9b2f6a35 --accept-loss")]
     Evict {
         /// The id, as `penstock admin client list` shows it.
         #[arg(value_parser = parse_client)]

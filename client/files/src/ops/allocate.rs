@@ -116,7 +116,8 @@ impl FileSystem {
                 }
                 // Also before, so that reads here do not take the removed chunks for lost ones.
                 file.state.apply(InodeState::changed_holes);
-                let punched = self.punch(file, hole).await;
+                let punching = Box::pin(self.punch(file, hole));
+                let punched = self.parts.writes.under_locks(file, punching).await;
                 file.state.apply(InodeState::changed_holes);
                 // The times change as after any write.
                 self.parts.writes.note_time(file);

@@ -242,6 +242,23 @@ impl FileSystem {
         Ok(changed)
     }
 
+    /// A truncate must not cut what the next holder of a lock has written (protocol HM4).
+    async fn send_change(
+        &self,
+        identity: &Identity,
+        file: &OpenFile,
+        request: &SetAttrRequest,
+    ) -> Result<Inode, Status> {
+        let changing = std::pin::pin!(
+            self.ctx
+                .change_inode::<SetAttr>(identity, file.inode, request)
+        );
+        match request.change.length {
+            Some(_) => self.parts.writes.under_locks(file, changing).await,
+            None => changing.await,
+        }
+    }
+
     async fn change_in_order(
         &self,
         identity: &Identity,
@@ -288,9 +305,7 @@ impl FileSystem {
             if file.has_deferred() {
                 self.parts.reports.report(file, Durable::No).await?;
             }
-            let changed = self
-                .ctx
-                .change_inode::<SetAttr>(identity, file.inode, request);
+            let changed = self.send_change(identity, file, request);
             file.learn(&changed.await?);
             if request.change.mtime.is_some() {
                 // The next report must not undo this.
@@ -305,9 +320,7 @@ impl FileSystem {
         // Earlier writes are reported first. A later report would overwrite a time that is set now,
         // and a truncate must know how much there is to cut.
         self.parts.reports.report(file, Durable::No).await?;
-        let changed = self
-            .ctx
-            .change_inode::<SetAttr>(identity, file.inode, request);
+        let changed = self.send_change(identity, file, request);
         let changed = changed.await;
         match &changed {
             Ok(inode) if is_truncate => file.state.apply(|it| it.truncated(inode)),

@@ -170,11 +170,23 @@ impl FileSystem {
                 self.parts.locks.unlock_later(&handle, holder, change);
                 return reported;
             }
-            self.parts
+            let releasing = self
+                .parts
                 .lock_requests
-                .change_lock(&handle.identity, holder, change)
-                .await?;
-            reported
+                .change_lock(&handle.identity, holder, change);
+            let deadline = self
+                .ctx
+                .deadline()
+                .unwrap_or(self.env().now())
+                .min(self.env().now() + self.ctx.time_limit());
+            let released = operation::run(deadline, releasing).await;
+            if released
+                .as_ref()
+                .is_err_and(|status| status.retry() != types::status::Retry::Never)
+            {
+                self.parts.locks.unlock_later(&handle, holder, change);
+            }
+            released.and(reported)
         })
     }
 

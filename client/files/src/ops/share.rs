@@ -72,7 +72,8 @@ impl FileSystem {
             offset,
             length,
         };
-        let shared = self.ctx.ask::<ShareLayers>(&to.identity, &request).await;
+        let sharing = Box::pin(self.ctx.ask::<ShareLayers>(&to.identity, &request));
+        let shared = self.parts.writes.under_locks(file, sharing).await;
         // A client is not told of its own changes, and both files may have other stacks now.
         for inode in [source, file.inode] {
             self.ctx.cache.invalidate(inode);

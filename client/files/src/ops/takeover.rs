@@ -41,8 +41,8 @@ impl FileSystem {
         self.ctx.lock_table.files()
     }
 
-    /// Waits until an inode is taken over from the previous process, and is not held back. `None` if
-    /// that is so.
+    /// Waits until an inode is taken over from the previous process, and is not held back. `None`
+    /// if that is so.
     pub fn until_resumed(&self, inode: InodeId) -> Option<impl Future<Output = ()> + use<>> {
         let file = self
             .ctx

@@ -130,8 +130,8 @@ impl FileSystem {
         stream::iter(asked).buffered(PARALLEL).collect().await
     }
 
-    /// Ends this client at once, without asking any server. **Buffered data is lost.** Returns these
-    /// files, like `disconnect`.
+    /// Ends this client at once, without asking any server. **Buffered data is lost.** Returns
+    /// these files, like `disconnect`.
     pub async fn abort(&self) -> Vec<Unwritten> {
         self.ctx.connection.0.trigger();
         self.left_unwritten().await

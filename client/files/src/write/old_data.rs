@@ -177,7 +177,8 @@ impl Writes {
         self.ctx.while_certain(check, pin!(sending)).await
     }
 
-    /// The same for a write whose program waits.
+    /// Changes the content of a file for a program that waits. Like `while_locked`, this pauses
+    /// while its locks are in doubt, and fails when they are gone.
     pub(crate) async fn under_locks<T>(
         &self,
         file: &OpenFile,
@@ -186,6 +187,13 @@ impl Writes {
         let Some(losses) = self.ctx.lock_table.losses(file.inode) else {
             return writing.await;
         };
+        if self
+            .ctx
+            .lock_table
+            .has_lost(file.inode, || self.ctx.losses())
+        {
+            return Err(lock_has_ended(file));
+        }
         let check = || {
             (losses == self.ctx.losses())
                 .then_some(())
@@ -194,8 +202,8 @@ impl Writes {
         self.ctx.while_certain(check, writing).await
     }
 
-    /// Writes for a program that waits. If the outcome stays unknown for so long that the replicas may
-    /// forget it, this is checked and sent anew, like buffered data (protocol HM3).
+    /// Writes for a program that waits. If the outcome stays unknown for so long that the replicas
+    /// may forget it, this is checked and sent anew, like buffered data (protocol HM3).
     pub(crate) async fn write_directly(
         &self,
         storage: &StorageClient,

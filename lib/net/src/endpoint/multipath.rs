@@ -26,6 +26,9 @@ use crate::{
 static CHECK: [u8; 10_000] = [0; _];
 const CHECK_LIMIT: Duration = Duration::from_secs(2);
 
+/// The path of a call is checked after this time. The polls for leases are a little shorter.
+const LATE: Duration = Duration::from_millis(700);
+
 /// The paths to one server.
 pub(super) struct Multipath {
     peers: Vec<Arc<Peer>>,
@@ -141,6 +144,19 @@ impl Endpoint {
         }
     }
 
+    async fn until_lost(&self, UnderWay { server, index, .. }: &UnderWay) -> Status {
+        let (env, check) = (self.env(), |index| self.check(server.clone(), index));
+        env.sleep(LATE).await;
+        while !server.paths.lock().is_lost(env.now(), *index, check) {
+            env.sleep(LATE / 7).await;
+        }
+        let why = format!(
+            "{} is silent, and another address of that server is not",
+            server.peers[*index].name
+        );
+        Status::new(StatusCode::Unreachable, why)
+    }
+
     /// Sends a request once. Only its caller knows whether it may be repeated (protocol LK4).
     pub(super) async fn send_on_any_path(
         &self,
@@ -168,7 +184,15 @@ impl Endpoint {
                 );
             }
         };
-        let reply = self.send_on(&*connection, outgoing).await;
+        // Terms and the log of the namespace cannot wait for the connection to die. A large call
+        // does, because it would be sent twice if its link is only saturated.
+        let is_small =
+            outgoing.is_watched() && longest <= self.0.config.bulk_threshold_bytes as usize;
+        let reply = tokio::select! {
+            biased;
+            reply = self.send_on(&*connection, outgoing) => reply,
+            status = self.until_lost(&on), if is_small => RawReply { result: Err(status), destinations: Vec::new() },
+        };
         let (mut paths, now) = (on.server.paths.lock(), self.env().now());
         match reply.result.as_ref().map_err(|status| status.code) {
             // A server can also answer with this code.

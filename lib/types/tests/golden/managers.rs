@@ -159,7 +159,7 @@ fn manager_messages_and_status() {
             grant: None,
             fields: RequestFields::default(),
         },
-        "01020304000105000000000000",
+        "010203040001050000000000000000",
     );
     on_the_wire(
         &Identity {

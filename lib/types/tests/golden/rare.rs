@@ -93,7 +93,7 @@ fn envelopes() {
         frozen: Some(Box::new([2, 3, 4, 5])),
         extensions: Extensions::NONE,
     };
-    on_the_wire(&request, "0107010000010203040500");
+    on_the_wire(&request, "01070100000102030405090100");
     let reply = ReplyFields {
         lease: Some(ReplyLease::Write),
         except: vec![Fact::Inode(InodeId(8))],

@@ -293,8 +293,8 @@ async fn read_disk(
             Some(Err(None)) | None => again.push((*number, item)),
         }
     };
-    match super::turn(node, disk, incoming, group.cost).await {
-        Ok(_turn) => engine.read_planned(group.reads, verify, done).await,
+    match super::permit(node, disk, incoming, group.cost).await {
+        Ok(_permit) => engine.read_planned(group.reads, verify, done).await,
         Err(status) => return fail_all(status),
     }
     if let Some(permit) = permit

@@ -72,7 +72,8 @@ fn with_groups(
         world.metadata[0].stripe_size = 16;
         world.metadata[0].start().await?;
         world.wait_until_recovered().await?;
-        let (mount, _client) = Mount::connect(&world.context, 1, false).await?;
+        // This one has a time limit.
+        let (mount, _client) = Mount::connect(&world.context, 2, false).await?;
         let mut archive = Archive::new(&world.context, vec![mount])
             .await
             .map_err(text)?;

@@ -178,20 +178,34 @@ pub fn old_unlink(
 pub fn write_under_a_lost_lock(mistake: Option<Mistake>) -> Result<char, String> {
     with_pair(1, mistake, async |pair| {
         let handle = pair.shared_file().await?;
+        let (_, inode) = pair.hard.create(b"file", Access::Read).await?;
         lock(pair.hard, handle).await?;
         pair.cut("");
         let outage = async {
             pair.env.sleep(4 * MINUTE).await;
             pair.replace_under_lock().await.inspect(|()| pair.repair())
         };
-        join(write(pair.hard, handle, b'1', false), outage)
+        let (root, files) = (Identity::root(), &pair.hard.files);
+        let emptied = types::rpc::meta::AttrChange {
+            length: Some(0),
+            ..Default::default()
+        };
+        let changes = async {
+            (
+                files
+                    .set_attributes(&root, inode, emptied, Some(handle))
+                    .await,
+                write(pair.hard, handle, b'1', false).await,
+            )
+        };
+        join(join(write(pair.hard, handle, b'1', false), changes), outage)
             .await
             .1?;
         pair.first_byte().await
     })
 }
 
-/// The same with a program that is killed, without a lock.
+/// A program is killed while it writes `1`, and the other mount writes `2`. Returns what stays.
 pub fn write_of_a_killed_program(mistake: Option<Mistake>) -> Result<char, String> {
     with_pair(1, mistake, async |pair| {
         let (handle, departures) = (pair.shared_file().await?, Arc::default());
@@ -211,7 +225,8 @@ pub fn write_of_a_killed_program(mistake: Option<Mistake>) -> Result<char, Strin
     })
 }
 
-/// The same with an eviction, of which the mount does not hear. Also returns its seconds.
+/// The mount is evicted while it writes `1`, and does not hear of it. The other one writes `2`.
+/// Returns what stays, and the seconds of the eviction.
 pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64), String> {
     with_pair(1, mistake, async |pair| {
         let (handle, end) = (pair.shared_file().await?, Shutdown::new());
@@ -264,8 +279,9 @@ async fn job(pair: &Pair<'_>, name: u8, handle: HandleId) -> (Vec<u8>, Result<()
     (done, Ok(()))
 }
 
-/// Two jobs run while the network loses messages and then fails for up to so many minutes. The first
-/// is killed meanwhile. The second must see no error, and nothing may be missing or there twice.
+/// Two jobs run while the network loses messages and then fails for up to so many minutes. The
+/// first is killed meanwhile. The second must see no error, and nothing may be missing or there
+/// twice.
 pub fn jobs_in_an_outage(seed: u64, minutes_max: u32) -> Result<(), String> {
     with_pair(seed, None, async |pair| {
         let (env, network, mut jobs) = (pair.env, &pair.world.context.network, Vec::new());

@@ -210,8 +210,8 @@ impl Table {
 }
 
 impl LockTable {
-    /// The holders whose records at the server protect something. `has_data` says whether a file has
-    /// unsent data.
+    /// The holders whose records at the server protect something. `has_data` says whether a file
+    /// has unsent data.
     pub(crate) fn relied_on(
         &self,
         losses: u64,
