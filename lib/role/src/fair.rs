@@ -194,7 +194,9 @@ impl Shares {
         client: ClientId,
         cost: u64,
     ) -> (Sharer, Option<(Position, oneshot::Receiver<()>)>) {
-        let is_another = self.last.replace(id).is_some_and(|last| last != id);
+        // The servers pace their own work, which alone is no reason to split the batches of a user.
+        let is_another =
+            id != Sharer::Background && self.last.replace(id).is_some_and(|last| last != id);
         self.advance(env, is_another);
         let (index, has_room) = (self.index_of(id, client.key_part()), self.has_room());
         let user = &mut self.users[index];

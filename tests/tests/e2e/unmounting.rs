@@ -293,7 +293,7 @@ fn a_mount_that_still_has_data_stays_mounted() {
     drop(file);
     let ended = run::penstock([Path::new("umount"), mount.path()]);
     switch_off(holder);
-    ended.expect_error(1, &["stays mounted", "result", "--lazy"]);
+    ended.expect_error(1, &["stays mounted", "result", "--force"]);
 }
 
 /// The options of a mount, the flags of open(2), and whether the promise is about the close.
