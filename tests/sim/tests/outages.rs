@@ -22,10 +22,13 @@ fn every_planted_mistake_with_old_requests_is_found() {
 /// Checks protocol HM4.
 #[test]
 fn waiting_extends_no_lock() {
-    assert_eq!(
-        [None, Some(Mistake::TrustOldLocks)].map(outages::write_under_a_lost_lock),
-        [Ok('2'), Ok('1')]
-    );
+    for (truncates, damaged) in [(false, "1"), (true, "")] {
+        assert_eq!(
+            [None, Some(Mistake::TrustOldLocks)]
+                .map(|it| outages::change_under_a_lost_lock(truncates, it)),
+            [Ok("2".into()), Ok(damaged.into())]
+        );
+    }
 }
 
 /// Checks protocol HM6.

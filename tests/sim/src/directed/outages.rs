@@ -13,6 +13,7 @@ use net::LinkFaults;
 use types::{
     id::LockOwner,
     lock::{FileLock, LockMode},
+    rpc::meta::AttrChange,
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -173,9 +174,12 @@ pub fn old_unlink(
     })
 }
 
-/// The mount writes `1` under a lock, and is cut off until the other one has got the lock and has
-/// written `2`. Returns what the file has in the end.
-pub fn write_under_a_lost_lock(mistake: Option<Mistake>) -> Result<char, String> {
+/// The mount writes `1` under a lock, or empties the file. It is cut off until the other one has
+/// got the lock and has written `2`. Returns what the file has in the end.
+pub fn change_under_a_lost_lock(
+    truncates: bool,
+    mistake: Option<Mistake>,
+) -> Result<Vec<u8>, String> {
     with_pair(1, mistake, async |pair| {
         let handle = pair.shared_file().await?;
         let (_, inode) = pair.hard.create(b"file", Access::Read).await?;
@@ -185,23 +189,22 @@ pub fn write_under_a_lost_lock(mistake: Option<Mistake>) -> Result<char, String>
             pair.env.sleep(4 * MINUTE).await;
             pair.replace_under_lock().await.inspect(|()| pair.repair())
         };
-        let (root, files) = (Identity::root(), &pair.hard.files);
-        let emptied = types::rpc::meta::AttrChange {
-            length: Some(0),
-            ..Default::default()
+        let change = async {
+            if !truncates {
+                return write(pair.hard, handle, b'1', false).await;
+            }
+            let (root, files) = (Identity::root(), &pair.hard.files);
+            let emptied = AttrChange {
+                length: Some(0),
+                ..AttrChange::default()
+            };
+            files
+                .set_attributes(&root, inode, emptied, Some(handle))
+                .await
+                .map(drop)
         };
-        let changes = async {
-            (
-                files
-                    .set_attributes(&root, inode, emptied, Some(handle))
-                    .await,
-                write(pair.hard, handle, b'1', false).await,
-            )
-        };
-        join(join(write(pair.hard, handle, b'1', false), changes), outage)
-            .await
-            .1?;
-        pair.first_byte().await
+        join(change, outage).await.1?;
+        pair.other.read(b"file").await
     })
 }
 
