@@ -84,6 +84,8 @@ pub struct MetaClient {
 struct Shared {
     env: Env,
     endpoint: Endpoint,
+    /// Terms and recalls must not wait behind the requests that wait for them (protocol FA3).
+    for_terms: Endpoint,
     routing: RoutingCache,
     client: ClientId,
     origins: Origins,
@@ -111,6 +113,7 @@ impl MetaClient {
         let origins = Origins::new(client, handover);
         let shared = Shared {
             env: env.clone(),
+            for_terms: endpoint.for_urgent_calls(),
             endpoint,
             routing,
             client,
@@ -513,9 +516,12 @@ impl Shared {
         request: &EncodedRequest,
         until: Instant,
     ) -> Result<Bytes, Status> {
-        let asked =
-            self.endpoint
-                .call_encoded(&chosen.address, caller, request, Bulk::default(), until);
+        let endpoint = if request.method == Follow::METHOD {
+            &self.for_terms
+        } else {
+            &self.endpoint
+        };
+        let asked = endpoint.call_encoded(&chosen.address, caller, request, Bulk::default(), until);
         if !chosen.has_others {
             return asked.await.result;
         }

@@ -360,7 +360,7 @@ impl Links {
             env: self.env.clone(),
             storage: StorageClient::new(
                 &self.env,
-                self.endpoint.clone(),
+                self.endpoint.for_urgent_calls(),
                 self.routing.clone(),
                 ClientId(self.env.random_u128()),
                 options,

@@ -111,6 +111,22 @@ async fn one_node_id_cannot_be_two_kinds_of_node() {
     assert_eq!(refused.code, StatusCode::Conflict);
 }
 
+/// Checks protocol RM2. A follower can apply an entry before the leader does.
+#[tokio::test(start_paused = true)]
+async fn a_manager_with_a_newer_map_does_not_stop_the_leader() {
+    for (kind, goes_on) in [(NodeKind::Mgmtd, true), (NodeKind::Meta, false)] {
+        let group = Group::start(1).await;
+        let mut ahead = plain_heartbeat(7, 1, 1);
+        (ahead.kind, ahead.routing_version.0) = (kind, 1000);
+        drop(group.caller.ask::<SendHeartbeat>(&ahead).await);
+        let reply = group
+            .caller
+            .ask::<SendHeartbeat>(&plain_heartbeat(8, 1, 1))
+            .await;
+        assert_eq!(reply.is_ok(), goes_on, "{kind:?}: {reply:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn client_sessions_are_listed_once_a_full_expiry_has_passed() {
     let group = Group::start(1).await;

@@ -77,6 +77,8 @@ pub(crate) struct Node {
     pub(crate) env: Env,
     pub(crate) id: NodeId,
     pub(crate) endpoint: Endpoint,
+    /// Reads wait for these, so they must not wait behind updates (protocol FA3).
+    pub(crate) for_confirmations: Endpoint,
     pub(crate) routing: RoutingCache,
     pub(crate) polling: Polling,
     /// `None` without scrubs.
@@ -166,6 +168,7 @@ impl Node {
         let (repairs, damages) = mpsc::channel(REPAIRS_MAX);
         Self {
             forwards: Forwards::new(&parts.env, &parts.endpoint),
+            for_confirmations: parts.endpoint.for_urgent_calls(),
             env: parts.env,
             id: parts.id,
             endpoint: parts.endpoint,

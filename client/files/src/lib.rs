@@ -75,7 +75,12 @@ use common::{buf::BufPool, env::Env, worker::Workers};
 use discovery::ClusterConfig;
 use futures::future::BoxFuture;
 use handover::Handover;
-use types::{grant::Grant, id::InodeId, status::Status, timeouts::SEND_LIMIT};
+use types::{
+    grant::Grant,
+    id::{InodeId, NodeId},
+    status::Status,
+    timeouts::SEND_LIMIT,
+};
 
 use self::{rights::UnusedRights, workers::Reporter};
 use crate::{
@@ -105,6 +110,7 @@ pub use self::{
     },
     page_cache::PageCache,
     tables::{
+        budget::{Budget, Portion, Route},
         handles::{Access, HandleId},
         unsettled::HeldBack,
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
@@ -426,9 +432,39 @@ impl FileSystem {
     ///
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
-    pub async fn admit(&self, user: Tenant, needs: Needs) -> Result<Permit, Status> {
+    pub async fn admit(&self, user: Tenant, needs: Needs) -> Result<Portion, Status> {
         let permit = self.ctx.user_limits.permit(user, needs);
         operation::wait(self.env(), permit).await
+    }
+
+    /// The route of a read or write that begins at `offset`. `kind` is a variant of `Route`.
+    pub fn route(&self, handle: HandleId, offset: u64, kind: fn(NodeId) -> Route) -> Route {
+        let head = self
+            .ctx
+            .handles
+            .file(handle)
+            .ok()
+            .filter(|open| open.file.layout.is_valid())
+            .and_then(|open| {
+                let (layout, map) = (&open.file.layout, self.ctx.client.routing.current());
+                let index = u32::try_from(offset / u64::from(layout.chunk_size)).ok()?;
+                let head = layout.chain_of(&map, index)?.targets.first()?;
+                Some(map.targets.get(&head.id)?.node)
+            });
+        head.map_or(Route::Any, kind)
+    }
+
+    /// The route of an operation that waits for the buffered data of a file.
+    pub fn route_of_buffer(&self, handle: HandleId) -> Route {
+        let oldest = self
+            .ctx
+            .handles
+            .file(handle)
+            .ok()
+            .and_then(|open| write::outages::oldest_offset(&open.file));
+        oldest.map_or(Route::Any, |offset| {
+            self.route(handle, offset, Route::Writes)
+        })
     }
 
     /// Waits for memory for `bytes` of data that a program writes. The memory counts as used until

@@ -2,6 +2,7 @@
 //! attributes, or knows one of these parts.
 
 pub(crate) mod background;
+pub(crate) mod budget;
 pub(crate) mod closings;
 pub(crate) mod data_sets;
 pub(crate) mod dir_stream;

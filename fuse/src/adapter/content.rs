@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc};
 
 use client::{FilesetRequest, Requester};
-use files::{Access, FileSystem, HandleId, Needs};
+use files::{Access, FileSystem, HandleId, Needs, Route};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::{InodeId, LockOwner};
@@ -70,7 +70,8 @@ impl Adapter {
                 shortening.until_processed().await;
             }
         };
-        self.run(header, Needs::Storage, "read", work);
+        let route = self.core.files.route(file.handle, offset, Route::Reads);
+        self.run(header, Needs::Storage(route), "read", work);
     }
 
     pub(super) fn write(
@@ -136,7 +137,8 @@ impl Adapter {
             }
             drop(memory);
         };
-        self.run_for(origin, header, Needs::Storage, "write", work);
+        let route = self.core.files.route(handle, offset, Route::Writes);
+        self.run_for(origin, header, Needs::Storage(route), "write", work);
     }
 
     /// Whether the kernel may have replaced bytes of a write through its cache with zeros.
@@ -171,7 +173,8 @@ impl Adapter {
             }
             flushed
         };
-        self.run_empty(header, Needs::Storage, "flush", reply, work);
+        let route = self.core.files.route_of_buffer(handle);
+        self.run_empty(header, Needs::Storage(route), "flush", reply, work);
     }
 
     pub(super) fn release(&self, handle: HandleId, reply: Reply) {
@@ -188,13 +191,14 @@ impl Adapter {
                 core.files.sync(handle).await
             }
         };
-        self.run_empty(header, Needs::Storage, "fsync", reply, work);
+        let route = self.core.files.route_of_buffer(handle);
+        self.run_empty(header, Needs::Storage(route), "fsync", reply, work);
     }
 
     /// The kernel has written back mapped pages before it sends this.
     pub(super) fn syncfs(&self, header: Header, reply: Reply) {
         let work = move |core: Arc<Core>| async move { core.files.sync_all().await };
-        self.run_empty(header, Needs::Storage, "syncfs", reply, work);
+        self.run_empty(header, Needs::Storage(Route::Any), "syncfs", reply, work);
     }
 
     pub(super) fn fallocate(
@@ -221,7 +225,7 @@ impl Adapter {
                 .with_length(inode, |it, now| it.written(end, false, now));
             Ok(())
         };
-        self.run_empty(header, Needs::Storage, "fallocate", reply, work);
+        self.run_empty(header, Needs::Storage(Route::Any), "fallocate", reply, work);
     }
 
     /// After EOPNOTSUPP, the kernel copies the bytes itself.
@@ -249,7 +253,7 @@ impl Adapter {
                 Err(status) => reply.error(errno::of("copy_file_range", &status)),
             }
         };
-        self.run(header, Needs::Storage, "copy_file_range", work);
+        self.run(header, Needs::Storage(Route::Any), "copy_file_range", work);
     }
 
     pub(super) fn lseek(&self, header: Header, arguments: &abi::fuse_lseek_in, reply: Reply) {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use files::{FileSystem, HandleId, Needs};
+use files::{FileSystem, HandleId, Needs, Route};
 use fuse_session::{Effect, Forgotten, Handler, Header, Operation, Reply, Request, abi};
 use rustix::io::Errno;
 use types::{id::LockOwner, inode::Inode, usage::Load};
@@ -212,7 +212,7 @@ impl Adapter {
         let (length, caller) = (change.length, self.caller(header));
         // A truncate waits until chunks are removed and cut.
         let needs = match length {
-            Some(_) => Needs::Storage,
+            Some(_) => Needs::Storage(Route::Any),
             None => Needs::Metadata,
         };
         let work = move |core: Arc<Core>| async move {

@@ -182,7 +182,14 @@ impl Endpoint {
         self.with_own_connections(Purpose::Heartbeats)
     }
 
-    pub(crate) fn with_own_connections(&self, purpose: Purpose) -> Self {
+    /// This endpoint with connections of its own, for requests that must not wait behind others
+    /// (protocol FA3).
+    #[must_use]
+    pub fn for_urgent_calls(&self) -> Self {
+        self.with_own_connections(Purpose::Shared)
+    }
+
+    fn with_own_connections(&self, purpose: Purpose) -> Self {
         let Inner {
             env,
             buffers,

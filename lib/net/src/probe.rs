@@ -11,7 +11,6 @@ use types::{id::ClientId, status::Status};
 use crate::{
     buf::Bulk,
     endpoint::Endpoint,
-    pool::Purpose,
     rpc::probe::{BYTES, ECHO_BYTES, Echo, Fill, Release, Take},
 };
 
@@ -82,10 +81,7 @@ pub async fn echo(
     deadline: Instant,
 ) -> Result<Duration, Status> {
     static ZEROS: [u8; ECHO_BYTES] = [0; _];
-    let (env, endpoint) = (
-        endpoint.env(),
-        endpoint.with_own_connections(Purpose::Shared),
-    );
+    let (env, endpoint) = (endpoint.env(), endpoint.for_urgent_calls());
     endpoint.connection_to(address, 0, deadline).await?;
     let (began, bytes) = (env.now(), Bytes::from_static(&ZEROS));
     endpoint

@@ -139,7 +139,7 @@ async fn ask(
         let until = deadline.min(node.env.now() + ANSWER_LIMIT);
         let caller = node.caller();
         let asked = node
-            .endpoint
+            .for_confirmations
             .ask::<ConfirmVersions>(&address, &caller, &request, until);
         match asked.await {
             Ok(answers) => {

@@ -44,6 +44,7 @@ penstock-sim [OPTIONS]
   --snapshots  short runs with files, of which snapshots and clones are taken
   --coded      the same with erasure coding, and with larger files that are checked byte by byte
   --quotas     like --snapshots, with nearly full quotas whose files are also restored
+  --outages    jobs on a hard mount, under faults and outages of up to three hours
   --rebuild N  no other faults: print what it takes to rebuild one of N nodes with the code 8+3
   --scaling    no faults: print how many files 1 to 16 metadata servers create on FoundationDB
   --large N D  print what large events cost the managers of N nodes with D disks each, and 1,000 clients
@@ -87,7 +88,24 @@ struct Options {
     mistake: Option<Mistake>,
     load: Load,
     log: bool,
+    outages: bool,
     trace: bool,
+}
+
+fn load_of(option: &str) -> Option<Load> {
+    let loads = [
+        Load::Files,
+        Load::Access,
+        Load::Pauses,
+        Load::Servers,
+        Load::Chains,
+        Load::Snapshots,
+        Load::Coded,
+        Load::Quotas,
+    ];
+    loads
+        .into_iter()
+        .find(|load| format!("--{load:?}").to_lowercase() == option)
 }
 
 fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>, String> {
@@ -99,6 +117,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
         mistake: None,
         load: Load::Chunks,
         log: false,
+        outages: false,
         trace: false,
     };
     while let Some(argument) = arguments.next() {
@@ -106,22 +125,9 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
             "--first" => &mut options.first,
             "--seeds" => &mut options.seeds,
             "--threads" => &mut options.threads,
-            "--files" | "--access" | "--pauses" | "--servers" | "--chains" | "--snapshots"
-            | "--coded" | "--quotas" => {
-                let mut loads = [
-                    Load::Files,
-                    Load::Access,
-                    Load::Pauses,
-                    Load::Servers,
-                    Load::Chains,
-                    Load::Snapshots,
-                    Load::Coded,
-                    Load::Quotas,
-                ]
-                .into_iter();
-                options.load = loads
-                    .find(|load| format!("--{load:?}").to_lowercase() == argument)
-                    .unwrap_or(options.load);
+
+            "--outages" => {
+                options.outages = true;
                 continue;
             }
             "--log" => {
@@ -140,7 +146,11 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Options>,
                 continue;
             }
             "--help" => return Ok(None),
-            other => return Err(format!("there is no option {other}; see --help")),
+            other => {
+                options.load =
+                    load_of(other).ok_or(format!("there is no option {other}; see --help"))?;
+                continue;
+            }
         };
         let value = arguments
             .next()
@@ -218,7 +228,11 @@ fn work(options: Options) -> ExitCode {
                 }
                 let seed = options.first + number;
                 sum.lock().running.insert(seed, clock.now());
-                let report = sim::run_with(seed, options.load, options.mistake);
+                let report = if options.outages {
+                    sim::directed::jobs::run(seed, options.mistake)
+                } else {
+                    sim::run_with(seed, options.load, options.mistake)
+                };
                 sum.lock().add(&report, options.log);
             }
         })

@@ -142,7 +142,7 @@ pub const RARE_MISTAKES: [Mistake; 9] = [
 ];
 
 /// The result of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
@@ -162,6 +162,16 @@ pub struct Report {
     pub log: Vec<String>,
 }
 
+impl Report {
+    /// Takes what a run has noted, and ends its network.
+    pub(crate) fn finish(&mut self, context: &Context) {
+        self.violations = context.take_violations();
+        self.elapsed = context.log.elapsed();
+        (self.log, self.checksum) = context.log.take();
+        context.network.remove_all();
+    }
+}
+
 /// Runs one seed on this thread.
 pub fn run(seed: u64, load: Load) -> Report {
     run_with(seed, load, None)
@@ -172,14 +182,27 @@ pub fn run(seed: u64, load: Load) -> Report {
 /// # Panics
 /// If the system cannot create a runtime.
 pub fn run_with(seed: u64, load: Load, mistake: Option<Mistake>) -> Report {
+    run_judged(seed, mistake, async |env, report| {
+        judge(env, Scenario::draw(env, load), report).await
+    })
+}
+
+/// Runs `judge`, which fills the report. Its error and all panics count as violations.
+pub(crate) fn run_judged(
+    seed: u64,
+    mistake: Option<Mistake>,
+    judge: impl AsyncFnOnce(&Env, &mut Report) -> Result<(), String>,
+) -> Report {
     panics::watch();
     common::metrics::disable();
     let runtime = runtime(seed);
-    let mut report = runtime.block_on(async {
-        let env = Env::seeded_with(seed, mistake);
-        let scenario = Scenario::draw(&env, load);
-        judge(seed, &env, scenario).await
-    });
+    let mut report = Report {
+        seed,
+        ..Report::default()
+    };
+    let result =
+        runtime.block_on(async { judge(&Env::seeded_with(seed, mistake), &mut report).await });
+    report.violations.extend(result.err());
     // This also ends all tasks that still wait.
     drop(runtime);
     let panics = panics::take();
@@ -214,24 +237,8 @@ async fn compare_replicas(env: &Env, world: &World) -> Vec<String> {
     }
 }
 
-async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
-    let mut report = Report {
-        seed,
-        violations: Vec::new(),
-        operations: (0, 0),
-        faults: 0,
-        undecided: 0,
-        elapsed: Duration::ZERO,
-        checksum: Checksum::default(),
-        log: Vec::new(),
-    };
-    let mut world = match World::start(env, scenario).await {
-        Ok(world) => world,
-        Err(error) => {
-            report.violations.push(error);
-            return report;
-        }
-    };
+async fn judge(env: &Env, scenario: Scenario, report: &mut Report) -> Result<(), String> {
+    let mut world = World::start(env, scenario).await?;
     let context = world.context.clone();
     context.log.add(format_args!("{:?}", world.scenario));
     let mut faults = Faults::new();
@@ -262,14 +269,11 @@ async fn judge(seed: u64, env: &Env, scenario: Scenario) -> Report {
         }
     };
     context.violated(broken);
-    report.violations = context.take_violations();
     report.faults = faults.count;
     report.undecided = undecided;
     report.operations = context.history.counts();
-    report.elapsed = context.log.elapsed();
-    (report.log, report.checksum) = context.log.take();
-    context.network.remove_all();
-    report
+    report.finish(&context);
+    Ok(())
 }
 
 /// Injects the faults, ends them, and proves that the cluster works again.

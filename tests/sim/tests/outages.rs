@@ -1,7 +1,7 @@
 //! Hard mounts and evictions.
 
 use common::{env::Mistake, testing::by_effort};
-use sim::directed::outages;
+use sim::directed::{jobs, outages};
 use types::status::StatusCode;
 
 /// Checks protocol HM3.
@@ -22,11 +22,11 @@ fn every_planted_mistake_with_old_requests_is_found() {
 /// Checks protocol HM4.
 #[test]
 fn waiting_extends_no_lock() {
-    for (truncates, damaged) in [(false, "1"), (true, "")] {
+    for (truncates, damaged) in [(false, '1'), (true, '\0')] {
         assert_eq!(
             [None, Some(Mistake::TrustOldLocks)]
                 .map(|it| outages::change_under_a_lost_lock(truncates, it)),
-            [Ok("2".into()), Ok(damaged.into())]
+            [Ok('2'), Ok(damaged)]
         );
     }
 }
@@ -53,11 +53,6 @@ fn an_evicted_client_loses_its_lock_and_writes_nothing() {
 #[test]
 fn a_sample_of_seeds_with_outages_breaks_no_rule() {
     for seed in 1..=by_effort(4, 60, 20_000) {
-        let minutes = if seed % 20 == 0 { 180 } else { 5 };
-        assert_eq!(
-            outages::jobs_in_an_outage(seed, minutes),
-            Ok(()),
-            "seed {seed}"
-        );
+        assert_eq!(jobs::run(seed, None).violations, [""; 0], "seed {seed}");
     }
 }

@@ -7,7 +7,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from load import content, start_loads
-from suite import IS_LONG, admin, put, run, until
+from suite import IS_LONG, admin, penstock, put, run, until, works
+from world import commands_of
 
 NETWORKS = ["10.78.0.0/16", "10.79.0.0/16"]
 
@@ -17,7 +18,12 @@ def named(world, *words):
 
 
 def two_links(world):
-    writer, reader = world.mounts
+    (writer, reader), node = world.mounts, world.storage[0]
+    (command,) = commands_of("networks.md", {"10.1.": "10.78.", "10.2.": "10.79."})
+    node.restart(*command[3:])
+    until("the node", lambda: works("admin", "net", "check", f"{node.ip}:7402"), pause=0.5)
+    assert node.ip.replace("78", "79") in penstock("admin", "net", "check", node.ip)
+    world.until_healthy()
     for host in world.mounts:
         host.limit(80)
 

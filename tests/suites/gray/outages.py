@@ -8,8 +8,9 @@ import subprocess
 import time
 from pathlib import Path
 
-from load import content, start_loads
-from suite import PROGRAM, PYTHON, admin, penstock, put, run, until
+from load import LIBRARY, content, start_loads
+from suite import PROGRAM, PYTHON, admin, penstock, put, run, seconds, until
+from world import commands_of
 
 OPEN = """
 import fcntl, mmap, os, signal
@@ -34,6 +35,21 @@ CALLS = {
     "lock": "fcntl.lockf(file, fcntl.LOCK_EX)",
 }
 LOCKED = CALLS["lock"], f"{CALLS['fsync']}; {CALLS['write']}; fcntl.lockf(file, fcntl.LOCK_UN)"
+RING = f"""
+import ctypes
+library, size, mount = ctypes.CDLL("{LIBRARY}"), ctypes.c_size_t, os.path.dirname(os.getcwdb())
+memory, ring, results = ((ctypes.c_int64 * 8192)() for _ in range(3))
+assert library.hf3fs_reg_fd(file, size(0)) <= 0
+assert library.hf3fs_iovcreate(memory, mount, size(4096), size(0), -1) == library.hf3fs_iorcreate(ring, mount, 2048, False, 0, -1) == 0
+def write(count):
+    for number in range(count):
+        assert library.hf3fs_prep_io(ring, memory, False, size(memory[0]), file, size(number % 8 << 20), size(4096), None) >= 0
+    library.hf3fs_submit_ios(ring)
+    while count:
+        count -= (done := library.hf3fs_wait_for_ios(ring, results, count, 1, None))
+        assert set(results[1 : 3 * done : 3]) == {{4096}}
+signal.setitimer(signal.ITIMER_REAL, 0), write(1)
+"""
 
 
 def prepare(world, name, before, call):
@@ -56,12 +72,6 @@ def begin(jobs):
 
 def failures(jobs):
     return [f"{name}: {job.returncode} {job.stdout.read().decode()}" for name, job in jobs.items() if job.wait(60)]
-
-
-def seconds(work):
-    began = time.monotonic()
-    work()
-    return time.monotonic() - began
 
 
 def outage(world):
@@ -141,10 +151,11 @@ def eviction(world):
         time.sleep(1)
         waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.stat('new'); os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=other.dir / "held")
         words = until("the stuck client", lambda: next((it for it in world.problems() if re.match("requests-stuck.*gpu1", it)), None), limit=20, pause=0.5)
-        evict = "admin", "client", "evict", next(it["id"] for it in admin("client", "list") if it["key"] == stuck.name)
-        if subprocess.run([PROGRAM, *evict], capture_output=True).stdout.count(b"inode") != 2 or waiter.poll() is not None:
+        clients, files, evict = commands_of("sharing.md", {"ID": next(it["id"] for it in admin("client", "list") if it["key"] == stuck.name)})
+        assert files[-1] in penstock(*clients)
+        if subprocess.run([PROGRAM, *files], capture_output=True).stdout.count(b"inode") != 2 or waiter.poll() is not None:
             yield "the command has not only listed the files"
-        took = seconds(lambda: (penstock(*evict, "--accept-loss"), waiter.wait(60)))
+        took = seconds(lambda: (penstock(*evict), waiter.wait(60)))
         if "Input/output" not in str(failures({"evicted": job})) or waiter.returncode or took > 10:
             yield "the evicted program has not got EIO, or the other one not its lock in time"
     world.until_healthy()
@@ -153,4 +164,39 @@ def eviction(world):
     print(f"| Others wait for a mount that reaches no storage node | {took:.1f} s after `admin client evict` | {words.split(' (')[0].replace(str(stuck.dir.parent), '...')} |")
 
 
-ALL = {"outage": outage, "kills": kills, "giving-up": giving_up, "eviction": eviction}
+def killed_ring(world):
+    """A program is killed while the write of its ring is under way. Its lock has to stay until the outcome is known."""
+    stuck, other = world.mounts
+    job = prepare(world, "ring", LOCKED[0] + RING, "write(1)")
+    with world.repairs:
+        world.cut(stuck, *world.storage)
+        begin([job])
+        time.sleep(1)
+        job.kill()
+        waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=other.dir / "ring")
+        time.sleep(2)
+        if job.poll() is None or waiter.poll() is not None:
+            yield "the killed program has stayed, or its lock has not"
+    assert waiter.wait(60) == 0
+    time.sleep(6)
+    if not run("dd", f"if={other.dir}/ring/file", "bs=4k", "iflag=direct").startswith("later"):
+        yield "the write of a killed program has replaced synced data"
+
+
+def stuck_ring(world):
+    """More writes wait for one node than their user has permits. All clients accuse that node."""
+    jobs = {name: prepare(world, name, RING, "write(2048)") for name in ("one", "two")}
+    reader, chains = prepare(world, "reader", "", "os.preadv(direct, [block], 0)"), admin("chain", "list")
+    with world.repairs:
+        world.cut(world.chain()[0], *world.mounts)
+        begin(jobs.values())
+        time.sleep(15)
+        begin([reader])
+        took = seconds(reader.wait, 10)
+        if admin("chain", "list") != chains or any(it.poll() is not None for it in jobs.values()):
+            yield "the reports of clients have changed chains, or the writes have not waited"
+    yield from failures(jobs | {"reader": reader})
+    print(f"| A program reads while 1,000 writes of its user wait for one node | {took:.1f} s | |")
+
+
+ALL = {"outage": outage, "kills": kills, "giving-up": giving_up, "eviction": eviction, "killed-ring": killed_ring, "stuck-ring": stuck_ring}

@@ -71,6 +71,21 @@ def disk_burst(world):
     print(f"| Programs write {length >> 17} MiB at once to disks of 4 MiB/s | done in {took:.0f} s, with {ratio:.2f} times the bytes | {'; '.join(problems) or 'healthy'} |")
 
 
-ALL = {"floods": floods, "disk-burst": disk_burst}
+def hot_file(world):
+    """Both mounts read and write one chunk as fast as they can, for longer than it takes to find a slow part."""
+    put(world.mounts[0].dir / "hot", content(0, 512 << 10))
+    fio = f"fio --size=512k --direct=1 --ioengine=libaio --iodepth=32 --numjobs=2 --time_based --runtime={90 if IS_LONG else 40} --filename=hot"
+    fio += " --name=reads --rw=read --bs=512k --name=writes --rw=randwrite --bs=64k"
+    chains, seen = admin("chain", "list"), set()
+    jobs = [subprocess.Popen(fio.split(), cwd=it.dir, stdout=subprocess.DEVNULL) for it in world.mounts]
+    while any(it.poll() is None for it in jobs):
+        seen.update(world.problems())
+        time.sleep(1)
+    if any(it.returncode for it in jobs) or admin("chain", "list") != chains or "set aside" in str(seen):
+        yield f"fio has failed, or something was set aside: {seen}"
+    print("| Two mounts overload the machine with one hot chunk | | nothing is set aside |")
+
+
+ALL = {"floods": floods, "hot-file": hot_file, "disk-burst": disk_burst}
 if __name__ == "__main__":
     flood(*sys.argv[1:3], *map(int, sys.argv[3:]))

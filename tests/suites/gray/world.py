@@ -2,16 +2,25 @@
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from suite import PROGRAM, admin, penstock, run, status, until, works
+from suite import PROGRAM, TOP, admin, penstock, run, status, until, works
 
 COUNTS = {"mgmtd": 3, "meta": 2, "storage": 4, "gpu": 2}
 CHAINS = 8
+
+
+def commands_of(page, replacements):
+    """The arguments of each `penstock` command in the example of a page for operators."""
+    text = (TOP / "docs/operate" / page).read_text().split("```sh\n")[1].split("```")[0]
+    for old, new in replacements.items():
+        text = text.replace(old, new)
+    return [shlex.split(line, comments=True)[1:] for line in text.splitlines()]
 
 
 class Host:

@@ -12,13 +12,13 @@ use types::{
     chunk::{ChunkId, Update},
     envelope::RequestFields,
     extension::Extensions,
-    id::{BootId, ClientId, DiskIndex, InodeId, NodeId, RequestId},
+    id::{BootId, ClientId, DiskIndex, InodeId, NodeId, RequestId, TargetId},
     node::NodeKind,
     routing::RoutingInfo,
     rpc::{
         Caller, Rpc,
         mgmtd::{
-            DiskReport, GetManagers, GetSpace, Heartbeat, Join, ResyncReport, SendHeartbeat,
+            DiskReport, GetManagers, GetSpace, Heartbeat, Join, Probe, ResyncReport, SendHeartbeat,
             TakeVersion, TargetReport, WatchRouting, WatchRoutingRequest,
         },
         storage,
@@ -161,6 +161,36 @@ fn reports_about_the_targets_of_other_nodes_are_ignored() {
     heartbeat.node = before.targets.values().next().expect("a target").node;
     heartbeat.kind = NodeKind::Storage;
     assert_eq!(thief.report(&mut heartbeat), Err(StatusCode::Unauthorized));
+}
+
+/// Checks protocol GR3.
+#[test]
+fn a_node_that_lies_about_its_probes_sets_no_other_aside() {
+    let cluster = Cluster::up(&["--storage", "4", "--replicas", "3"]);
+    let (thief, mut heartbeat) = Thief::replace(&cluster, "storage-1", NodeKind::Storage);
+    cluster.wait_node_out(1);
+    let map = thief.map();
+    // A slow part is found after 30 s.
+    for (peers, result, count) in [([2; 3], Ok(u32::MAX), 350), ([2, 3, 4], Err(u8::MAX), 80)] {
+        heartbeat.probes = peers
+            .map(|id| Probe {
+                peer: NodeId(id),
+                age_ms: 0,
+                result,
+            })
+            .into();
+        for _ in 0..count {
+            assert_eq!(thief.report(&mut heartbeat), Ok(()));
+            let space = thief.ask::<GetSpace>(&()).expect("a server gets it");
+            let is_own = |it: &TargetId| map.targets[it].node == heartbeat.node;
+            assert!(
+                space.set_aside.iter().all(is_own),
+                "{result:?}: {:?}",
+                space.set_aside
+            );
+            wait::pause(Duration::from_millis(100));
+        }
+    }
 }
 
 #[test]

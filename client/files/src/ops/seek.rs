@@ -10,7 +10,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, operation, tables::user_limits::Needs};
+use crate::{FileSystem, Route, operation, tables::user_limits::Needs};
 
 /// What to look for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,10 @@ impl FileSystem {
             }
             // After that, because the write-back must not wait for an operation that waits for it.
             let _permit = self
-                .admit(self.cache().tenant(identity.uid, inode), Needs::Storage)
+                .admit(
+                    self.cache().tenant(identity.uid, inode),
+                    Needs::Storage(Route::Any),
+                )
                 .await?;
             let file = self.stat(identity, inode).await?.value;
             let length = file.length();

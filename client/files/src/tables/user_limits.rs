@@ -15,11 +15,14 @@ use std::{
 use common::{env::Instant, sync::Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::background::{Background, Counted};
+use super::{
+    background::{Background, Counted},
+    budget::{Budget, Portion, Route},
+};
 use crate::{cache::Tenant, operation};
 
 /// Memory for data that programs write. Writes that wait for memory continue when others have
-/// ended, which they do at their time limit at the latest.
+/// ended.
 const DATA_BYTES_MAX: usize = 1 << 30;
 /// Memory for data that programs read.
 const READ_BYTES_MAX: usize = 512 << 20;
@@ -50,7 +53,7 @@ pub enum Needs {
     /// Metadata servers only.
     Metadata,
     /// Storage nodes too.
-    Storage,
+    Storage(Route),
 }
 
 /// The right to run an operation or to hold memory, until it is dropped.
@@ -71,8 +74,8 @@ impl Permit {
 #[derive(Debug)]
 pub(crate) struct UserLimits {
     pub(crate) under_way: Background,
-    metadata: UserPermits,
-    storage: UserPermits,
+    metadata: Arc<Budget>,
+    storage: Arc<Budget>,
     data: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     own_reads: UserPermits,
@@ -84,8 +87,8 @@ impl UserLimits {
     pub(crate) fn new(max: usize) -> Self {
         Self {
             under_way: Background::default(),
-            metadata: UserPermits::new(max),
-            storage: UserPermits::new(max),
+            metadata: Budget::for_each_user(max),
+            storage: Budget::for_each_user(max),
             data: Arc::new(Semaphore::new(DATA_BYTES_MAX / PAGE_BYTES)),
             reads: Arc::new(Semaphore::new(READ_BYTES_MAX / PAGE_BYTES)),
             own_reads: UserPermits::new(READ_BYTES_OWN / PAGE_BYTES),
@@ -94,18 +97,17 @@ impl UserLimits {
     }
 
     /// Waits for a permit of a user.
-    pub(crate) async fn permit(&self, user: Tenant, needs: Needs) -> Permit {
-        match needs {
-            Needs::Metadata => self.metadata.acquire(user).await,
-            Needs::Storage => self.storage.acquire(user).await,
-        }
+    pub(crate) async fn permit(&self, user: Tenant, needs: Needs) -> Portion {
+        let (permits, route) = match needs {
+            Needs::Metadata => (&self.metadata, Route::Any),
+            Needs::Storage(route) => (&self.storage, route),
+        };
+        permits.take(user, route, 0, 1).await
     }
 
     /// Whether operations of a user that need storage nodes have to wait for a permit.
     pub(crate) fn is_short(&self, user: Tenant) -> bool {
-        let users = self.storage.users.lock();
-        let permits = users.get(&user);
-        permits.is_some_and(|permits| permits.available_permits() == 0)
+        self.storage.is_short(user)
     }
 
     /// Waits for memory for `bytes` that a program writes.
@@ -185,22 +187,23 @@ mod tests {
 
     use super::*;
 
+    const STORAGE: Needs = Needs::Storage(Route::Any);
+
     #[tokio::test]
     async fn a_user_without_permits_leaves_those_of_others_and_of_the_other_kind() {
         let admission = UserLimits::new(2);
         let take = |user: u32, needs| admission.permit(user.into(), needs).now_or_never();
-        let permits = [take(7, Needs::Storage), take(7, Needs::Storage)];
+        let permits = [take(7, STORAGE), take(7, STORAGE)];
         assert!(permits.iter().all(Option::is_some));
-        assert!(take(7, Needs::Storage).is_none());
+        assert!(take(7, STORAGE).is_none());
         assert!(admission.is_short(7.into()) && !admission.is_short(8.into()));
         assert!(take(7, Needs::Metadata).is_some());
-        assert!(take(8, Needs::Storage).is_some());
+        assert!(take(8, STORAGE).is_some());
         // The permits of a user stay counted while other users come and go.
-        assert!(take(9, Needs::Storage).is_some() && take(7, Needs::Storage).is_none());
+        assert!(take(9, STORAGE).is_some() && take(7, STORAGE).is_none());
         drop(permits);
-        assert!(take(7, Needs::Storage).is_some());
-        assert!(take(10, Needs::Storage).is_some());
-        assert_eq!(admission.storage.users.lock().len(), 1);
+        assert!(take(7, STORAGE).is_some());
+        assert!(take(10, STORAGE).is_some());
     }
 
     #[tokio::test]

@@ -283,7 +283,8 @@ async fn nothing_is_fetched_without_memory_or_permits() {
     assert!((1..=2 << 20).contains(&chunks.memory()));
     files.ctx.read_ahead.forget(FILE);
     files.limit_read_ahead(64 << 20);
-    let permits = (0..USER_OPERATIONS_MAX).map(|_| files.admit(0.into(), Needs::Storage));
+    let permits =
+        (0..USER_OPERATIONS_MAX).map(|_| files.admit(0.into(), Needs::Storage(Route::Any)));
     let permits = futures::future::join_all(permits).await;
     assert_eq!(chunks.read_all(handle, 24..32).await, 0);
     drop(permits);

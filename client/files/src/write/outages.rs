@@ -54,15 +54,20 @@ impl Writes {
 
     /// The chains for which the oldest buffered data of a file waits.
     fn waits_for(&self, file: &OpenFile) -> BTreeSet<ChainId> {
-        let (oldest, segment) = {
-            let buffer = file.buffer.lock();
-            (buffer.oldest(), buffer.segment_bytes())
-        };
-        let start = match oldest {
-            Some(SegmentId::Segment(number)) => number * segment,
-            Some(SegmentId::End) => file.length(),
-            None => return BTreeSet::new(),
-        };
-        self.ctx.chains_of(&file.layout, &(start..start + 1))
+        oldest_offset(file)
+            .map(|start| self.ctx.chains_of(&file.layout, &(start..start + 1)))
+            .unwrap_or_default()
     }
+}
+
+/// Where the oldest buffered data of a file belongs.
+pub(crate) fn oldest_offset(file: &OpenFile) -> Option<u64> {
+    let (oldest, segment) = {
+        let buffer = file.buffer.lock();
+        (buffer.oldest()?, buffer.segment_bytes())
+    };
+    Some(match oldest {
+        SegmentId::Segment(number) => number * segment,
+        SegmentId::End => file.length(),
+    })
 }

@@ -18,7 +18,7 @@ use std::{
 
 use client::Found;
 use common::{buf::Loan, sync::Mutex, trace};
-use files::{Departures, Landed, Needs, Requester, Tenant, WriteOptions};
+use files::{Departures, Landed, Needs, Requester, Route, Tenant, WriteOptions};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use handover::HandoverRecord;
 use ring::{Completion, Direction, protocol::layout::COPIED_MAX};
@@ -303,10 +303,22 @@ impl SingleIo {
     async fn run_in_budget(&self, piece: Range<u64>) -> Result<Done, Failure> {
         let bytes = usize::try_from(piece.end - piece.start).map_err(|_| Errno::INVAL)?;
         let (user, priority) = (self.kind.tenant, self.kind.priority);
-        let mut running = pin!(async {
-            let _memory = self.shared.budget.take(user, priority, bytes).await;
-            Box::pin(self.kind.requester().run(self.run(piece))).await
-        });
+        let kind = match self.kind.direction {
+            Direction::Read => Route::Reads,
+            Direction::Write => Route::Writes,
+        };
+        let route = self.shared.files.route(
+            self.io.file.open.handle,
+            self.io.file_offset + piece.start,
+            kind,
+        );
+        let mut running = pin!(self.kind.requester().run(async {
+            let memory = pin!(self.shared.budget.take(user, route, priority, bytes));
+            let _memory = Requester::unless_left(memory)
+                .await
+                .ok_or(Errno::CANCELED)?;
+            Box::pin(self.run(piece, route)).await
+        }));
         tokio::select! {
             biased;
             done = &mut running => return done,
@@ -318,10 +330,10 @@ impl SingleIo {
 
     /// Reads or writes a part of the range, as one operation of the user. The future is large, so
     /// callers allocate it only when it starts.
-    async fn run(&self, part: Range<u64>) -> Result<Done, Failure> {
+    async fn run(&self, part: Range<u64>, route: Route) -> Result<Done, Failure> {
         let files = &self.shared.files;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
-        let _permit = files.admit(self.kind.tenant, Needs::Storage).await?;
+        let _permit = files.admit(self.kind.tenant, Needs::Storage(route)).await?;
         let work = async {
             match self.kind.direction {
                 Direction::Read => self.read(part).await,

@@ -11,7 +11,7 @@
 //! reaches only files that it has registered with open descriptors and memory of its user. The
 //! daemon pauses a user whose memory blocks its threads (`stalls`), touches memory for data only if
 //! it is sealed (`common::buf::ProgramMemory`), and bounds what each user can make it keep
-//! (`quota`) and do at a time (`budget`, `FileSystem::admit`).
+//! (`quota`) and do at a time (`Budget`, `FileSystem::admit`).
 //!
 //! # The path of a small read
 //!
@@ -21,7 +21,6 @@
 //! they share the wake-ups and the requests to the storage nodes.
 
 mod batching;
-mod budget;
 mod failure;
 mod io;
 mod links;

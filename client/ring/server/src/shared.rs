@@ -6,9 +6,13 @@ use common::{
     env::{IoThreads, LineDecision, LineLimit, Polling},
     sync::Mutex,
 };
-use files::{FileSystem, Tenant};
+use files::{Budget, FileSystem, Tenant};
 
-use crate::{budget::Budget, memory::ids::Memories, quota::Quotas, stalls::Stalls, tables::Tables};
+use crate::{memory::ids::Memories, quota::Quotas, stalls::Stalls, tables::Tables};
+
+/// The memory for the data of all I/Os. One user can use half of it, which is several times what a
+/// fast network link needs to be busy.
+const DATA_BYTES_MAX: usize = 256 << 20;
 
 /// Lines about programs that break the rules, in each period. A program can cause as many as it
 /// likes.
@@ -40,7 +44,7 @@ impl RingSessions {
             files,
             polling,
             threads,
-            budget: Arc::default(),
+            budget: Budget::shared(DATA_BYTES_MAX),
             quotas: Arc::default(),
             stalls: Stalls::default(),
             memories: Arc::default(),

@@ -75,6 +75,17 @@ fn a_warning_says_what_happens_next_and_ends_with_its_cause() {
 }
 
 #[test]
+fn no_healing_is_announced_if_no_node_could_take_the_replicas() {
+    let mut model = Model::new(3, 1, 0).with_chains(4, 3);
+    model.kill(3);
+    let text = text_of(&model, Kind::NodeAway);
+    assert!(
+        text.contains("No other node can take its replicas"),
+        "{text}"
+    );
+}
+
+#[test]
 fn a_chain_that_has_a_copy_under_way_is_complete() {
     let mut model = Model::new(4, 1, 0).with_chains(12, 3);
     let job = model.start(Goal::Drain(Scope::node(NodeId(3))));

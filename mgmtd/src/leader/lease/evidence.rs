@@ -65,8 +65,9 @@ struct Observed {
     failures: Vec<Failure>,
     /// When the last passed probe from it and to it began.
     passed: [Option<Instant>; 2],
-    /// How long the last two probes to it have taken. One of them may be from a slow witness.
+    /// How long the probes of its last two witnesses have taken. One of these may be slow, or lie.
     micros: [Option<u64>; 2],
+    last_witness: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -148,8 +149,11 @@ impl Observations {
                         let passed = &mut self.servers.entry(id).or_default().passed[end];
                         *passed = Some(began).max(*passed);
                     }
-                    let last = &mut self.servers.entry(probe.peer).or_default().micros;
-                    *last = [Some(micros.into()), last[0]];
+                    let peer = self.servers.entry(probe.peer).or_default();
+                    if peer.last_witness.replace(id) != Some(id) {
+                        peer.micros[1] = peer.micros[0];
+                    }
+                    peer.micros[0] = Some(micros.into());
                 }
             }
         }

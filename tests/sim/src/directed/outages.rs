@@ -7,8 +7,8 @@ use common::{
     env::{Env, Mistake},
     shutdown::Shutdown,
 };
-use files::{Access, Departures, HandleId, NewMode, OnConflict, Requester, WriteOptions};
-use futures::future::{join, join_all};
+use files::{Access, Departures, HandleId, OnConflict, Requester, WriteOptions};
+use futures::future::join;
 use net::LinkFaults;
 use types::{
     id::LockOwner,
@@ -105,7 +105,12 @@ impl Pair<'_> {
     }
 }
 
-async fn write(mount: &Mount, handle: HandleId, byte: u8, appends: bool) -> Result<(), Status> {
+pub(super) async fn write(
+    mount: &Mount,
+    handle: HandleId,
+    byte: u8,
+    appends: bool,
+) -> Result<(), Status> {
     let (data, is_durable) = (mount.files.buffers().copy_from(&[byte]).freeze(), false);
     mount
         .files
@@ -122,7 +127,7 @@ async fn write(mount: &Mount, handle: HandleId, byte: u8, appends: bool) -> Resu
         .map(drop)
 }
 
-async fn lock(mount: &Mount, handle: HandleId) -> Result<(), Status> {
+pub(super) async fn lock(mount: &Mount, handle: HandleId) -> Result<(), Status> {
     let lock = FileLock {
         first: 0,
         last: 0,
@@ -136,7 +141,7 @@ async fn lock(mount: &Mount, handle: HandleId) -> Result<(), Status> {
         .map(drop)
 }
 
-fn program(departures: &Arc<Departures>) -> Requester {
+pub(super) fn program(departures: &Arc<Departures>) -> Requester {
     Requester {
         program: Some((departures.clone(), 0)),
         ..Requester::default()
@@ -175,11 +180,8 @@ pub fn old_unlink(
 }
 
 /// The mount writes `1` under a lock, or empties the file. It is cut off until the other one has
-/// got the lock and has written `2`. Returns what the file has in the end.
-pub fn change_under_a_lost_lock(
-    truncates: bool,
-    mistake: Option<Mistake>,
-) -> Result<Vec<u8>, String> {
+/// got the lock and has written `2`. Returns what the file has in the end, or zero.
+pub fn change_under_a_lost_lock(truncates: bool, mistake: Option<Mistake>) -> Result<char, String> {
     with_pair(1, mistake, async |pair| {
         let handle = pair.shared_file().await?;
         let (_, inode) = pair.hard.create(b"file", Access::Read).await?;
@@ -204,7 +206,7 @@ pub fn change_under_a_lost_lock(
                 .map(drop)
         };
         join(change, outage).await.1?;
-        pair.other.read(b"file").await
+        pair.first_byte().await
     })
 }
 
@@ -253,96 +255,5 @@ pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64
         .await
         .1?;
         Ok((pair.first_byte().await?, seconds))
-    })
-}
-
-/// Appends under a lock and makes directories, and returns the bytes that were acknowledged.
-async fn job(pair: &Pair<'_>, name: u8, handle: HandleId) -> (Vec<u8>, Result<(), Status>) {
-    let (files, mut done, root) = (&pair.hard.files, Vec::new(), Identity::root());
-    for byte in b'a'..=b'p' {
-        let step = async {
-            write(pair.hard, handle, byte, true).await?;
-            done.push(byte);
-            files
-                .mkdir(
-                    &root,
-                    files.top(),
-                    &[name, byte],
-                    NewMode {
-                        mode: 0o755,
-                        umask: 0,
-                    },
-                )
-                .await
-        };
-        if let Err(status) = step.await {
-            return (done, Err(status));
-        }
-    }
-    (done, Ok(()))
-}
-
-/// Two jobs run while the network loses messages and then fails for up to so many minutes. The
-/// first is killed meanwhile. The second must see no error, and nothing may be missing or there
-/// twice.
-pub fn jobs_in_an_outage(seed: u64, minutes_max: u32) -> Result<(), String> {
-    with_pair(seed, None, async |pair| {
-        let (env, network, mut jobs) = (pair.env, &pair.world.context.network, Vec::new());
-        let random = |longest: Duration| {
-            env.sleep(longest.mul_f64((env.random_below(1000) as f64 / 1e3).powi(2)))
-        };
-        for name in *b"12" {
-            let (handle, _) = pair.hard.create(&[name], Access::ReadWrite).await?;
-            lock(pair.hard, handle).await?;
-            jobs.push((name, handle, Arc::<Departures>::default()));
-        }
-        network.set_faults(LinkFaults {
-            delay_max: SECOND / 50,
-            lost: 10,
-            doubled: 50,
-            again_max: SECOND,
-            reset: 50,
-        });
-        let outage = async {
-            random(SECOND).await;
-            let names = pair.world.names();
-            names
-                .iter()
-                .for_each(|from| names.iter().for_each(|to| network.cut(from, to)));
-            let kill = async {
-                random(MINUTE).await;
-                jobs[0].2.leave(0)
-            };
-            join(kill, async {
-                random(minutes_max * MINUTE).await;
-                pair.repair()
-            })
-            .await
-        };
-        let running = jobs
-            .iter()
-            .map(|(name, handle, departures)| program(departures).run(job(&pair, *name, *handle)));
-        let (results, _killed) = join(join_all(running), outage).await;
-        results[1].1.clone()?;
-        for ((name, handle, _), (done, _)) in jobs.iter().zip(results) {
-            pair.hard.close(*handle).await?;
-            let found = Vec::from_iter(
-                pair.other
-                    .read(&[*name])
-                    .await?
-                    .into_iter()
-                    .take_while(|it| *it != 0),
-            );
-            if !found.starts_with(&done)
-                || !found.is_sorted_by(|a, b| a + 1 == *b)
-                || found.len() > done.len() + 1
-            {
-                return Err(Status::new(
-                    StatusCode::Internal,
-                    format!("{done:?} was appended, and the file has {found:?}"),
-                ));
-            }
-        }
-        Ok(())
     })
 }

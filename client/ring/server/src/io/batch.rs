@@ -5,13 +5,12 @@
 use std::{pin::pin, sync::Arc};
 
 use common::trace;
-use files::{BatchRead, Needs};
+use files::{BatchRead, Needs, Portion, Route};
 use handover::HandoverRecord;
 use ring::Direction;
 use rustix::io::Errno;
 
 use crate::{
-    budget::Grant,
     failure::Failure,
     io::{Done, Io, Kind, Results},
     metrics::{self, Copied},
@@ -45,8 +44,17 @@ impl Batch {
         // The only read of a ring does not wait behind what other rings of its user have queued,
         // which can take a slow disk many seconds. The limit of rings bounds these reads.
         if self.share.is_some() || self.reads.len() > 1 {
-            memory = Some(shared.budget.take(kind.tenant, kind.priority, bytes).await);
-            permit = Some(files.admit(kind.tenant, Needs::Storage).await);
+            memory = Some(
+                shared
+                    .budget
+                    .take(kind.tenant, Route::Batches, kind.priority, bytes)
+                    .await,
+            );
+            permit = Some(
+                files
+                    .admit(kind.tenant, Needs::Storage(Route::Batches))
+                    .await,
+            );
         }
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
         let errno = match permit.transpose() {
@@ -77,7 +85,7 @@ impl Batch {
         &mut self,
         shared: &RingSessions,
         results: &Results,
-        mut memory: Option<Grant>,
+        mut memory: Option<Portion>,
         started: common::env::Instant,
     ) {
         let ranges = self.reads.iter().map(|read| {
