@@ -112,7 +112,7 @@ pub use self::{
     tables::{
         budget::{Budget, Portion, Route},
         handles::{Access, HandleId},
-        unsettled::HeldBack,
+        unsettled::{HeldBack, LockedWrite},
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
     },
     takeover::Resumed,

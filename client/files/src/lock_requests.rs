@@ -113,6 +113,7 @@ impl LockRequests {
     /// The write of a ring or of a killed program must not come after the next holder (protocol
     /// HM6).
     async fn until_changes_end(&self, inode: InodeId) {
+        self.ctx.unsettled.until_written(inode).await;
         if let Some(file) = self.ctx.files.get(inode) {
             drop(file.truncation.write().await);
         }

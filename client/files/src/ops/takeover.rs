@@ -8,7 +8,7 @@ use crate::{
     FileSystem,
     tables::{
         handles::{FileRecord, HandleId},
-        unsettled::HeldBack,
+        unsettled::{HeldBack, LockedWrite},
     },
     takeover::Resumed,
 };
@@ -66,6 +66,15 @@ impl FileSystem {
     /// Holds an inode back while a change of it goes on without its program (protocol HM6).
     pub fn hold_back(&self, inode: InodeId) -> HeldBack {
         self.ctx.unsettled.add(inode)
+    }
+
+    /// Keeps the locks of a file for a write that may still have to wait (protocol HM6). `None` if
+    /// it has no lock. Such a write must take no permit, because an unlock waits for it with one.
+    pub fn keep_locks(&self, inode: InodeId) -> Option<LockedWrite> {
+        self.ctx
+            .lock_table
+            .has(inode)
+            .then(|| self.ctx.unsettled.add_locked(inode))
     }
 
     /// Waits until everything is taken over from the previous process, whose buffers are not needed

@@ -1,7 +1,7 @@
 //! The files and directories with a change whose program has ended before its outcome was known.
 //! Later operations on them wait, because that change could otherwise undo theirs (protocol HM6).
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use common::sync::Mutex;
 use tokio::sync::Notify;
@@ -12,13 +12,45 @@ use types::id::InodeId;
 pub(crate) struct Unsettled {
     inodes: Mutex<Vec<InodeId>>,
     settled: Notify,
+    /// The writes of rings under a lock, which are numbered in their order, and the last number.
+    locked: Mutex<(BTreeSet<(InodeId, u64)>, u64)>,
 }
 
 /// Later operations on an inode wait until this is dropped.
 #[derive(Debug)]
 pub struct HeldBack(Arc<Unsettled>, InodeId);
 
+/// No lock of a file is released until this is dropped.
+#[derive(Debug)]
+pub struct LockedWrite(Arc<Unsettled>, (InodeId, u64));
+
 impl Unsettled {
+    pub(crate) fn add_locked(self: &Arc<Self>, inode: InodeId) -> LockedWrite {
+        let (writes, last) = &mut *self.locked.lock();
+        *last += 1;
+        writes.insert((inode, *last));
+        LockedWrite(self.clone(), (inode, *last))
+    }
+
+    /// Waits for the writes under a lock that have begun so far.
+    pub(crate) async fn until_written(&self, inode: InodeId) {
+        let last = self.locked.lock().1;
+        loop {
+            let settled = self.settled.notified();
+            if self
+                .locked
+                .lock()
+                .0
+                .range((inode, 0)..=(inode, last))
+                .next()
+                .is_none()
+            {
+                return;
+            }
+            settled.await;
+        }
+    }
+
     pub(crate) fn add(self: &Arc<Self>, inode: InodeId) -> HeldBack {
         self.inodes.lock().push(inode);
         HeldBack(self.clone(), inode)
@@ -44,6 +76,13 @@ impl Drop for HeldBack {
         let mut inodes = self.0.inodes.lock();
         let index = inodes.iter().position(|it| *it == self.1);
         inodes.swap_remove(index.expect("each one has an entry"));
+        self.0.settled.notify_waiters();
+    }
+}
+
+impl Drop for LockedWrite {
+    fn drop(&mut self) {
+        self.0.locked.lock().0.remove(&self.1);
         self.0.settled.notify_waiters();
     }
 }

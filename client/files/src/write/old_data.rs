@@ -95,7 +95,14 @@ impl Writes {
                     checked = Some((answer, unchanged));
                 }
                 Err(MaySend::Now) => checked = None,
-                Err(MaySend::Later) => self.ctx.env().sleep(PAUSE).await,
+                Err(MaySend::Later) => {
+                    // Without a key, no term will come.
+                    let is_unlisted = self.ctx.client.meta.is_unlisted();
+                    if file.is_unlisted.swap(is_unlisted, Ordering::Relaxed) != is_unlisted {
+                        file.progress.notify_waiters();
+                    }
+                    self.ctx.env().sleep(PAUSE).await;
+                }
             }
             self.ctx.check_connected()?;
         }

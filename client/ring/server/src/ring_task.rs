@@ -333,9 +333,23 @@ impl RingTask {
             let (shared, kind, results) =
                 (self.shared.clone(), self.kind.clone(), self.results.clone());
             let share = share.as_mut().map(|share| share.split(1));
+            let write = io
+                .as_ref()
+                .ok()
+                .filter(|_| kind.direction == Direction::Write);
+            let locks = write.and_then(|io| shared.files.keep_locks(io.file.open.inode));
             running.push(Box::pin(async move {
                 let result = match io {
-                    Ok(io) => SingleIo { shared, kind, io }.perform().await,
+                    Ok(io) => {
+                        SingleIo {
+                            shared,
+                            kind,
+                            io,
+                            locks,
+                        }
+                        .perform()
+                        .await
+                    }
                     Err(errno) => Err(errno),
                 };
                 drop(share);
