@@ -164,20 +164,25 @@ def eviction(world):
     print(f"| Others wait for a mount that reaches no storage node | {took:.1f} s after `admin client evict` | {words.split(' (')[0].replace(str(stuck.dir.parent), '...')} |")
 
 
-def killed_ring(world):
-    """A program is killed while the write of its ring is under way. Its lock has to stay until the outcome is known."""
+def killed_ring(world, others=0):
+    """A program is killed while the write of its ring is under way, or waits behind other rings. Its lock has to stay until the outcome is known."""
     stuck, other = world.mounts
     job = prepare(world, "ring", LOCKED[0] + RING, "write(1)")
+    waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=other.dir / "ring")
+    time.sleep(1)
+    floods = {it: prepare(world, "flood", RING, "write(2048)") for it in range(others)}
     with world.repairs:
         world.cut(stuck, *world.storage)
+        begin(floods.values())
+        time.sleep(0.5)
         begin([job])
         time.sleep(1)
         job.kill()
-        waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=other.dir / "ring")
         time.sleep(2)
         if job.poll() is None or waiter.poll() is not None:
             yield "the killed program has stayed, or its lock has not"
     assert waiter.wait(60) == 0
+    yield from failures(floods)
     time.sleep(6)
     if not run("dd", f"if={other.dir}/ring/file", "bs=4k", "iflag=direct").startswith("later"):
         yield "the write of a killed program has replaced synced data"
@@ -200,3 +205,4 @@ def stuck_ring(world):
 
 
 ALL = {"outage": outage, "kills": kills, "giving-up": giving_up, "eviction": eviction, "killed-ring": killed_ring, "stuck-ring": stuck_ring}
+ALL["queued-ring"] = lambda world: killed_ring(world, others=2)

@@ -1,4 +1,7 @@
-"""A mount and a storage node with two throttled cables between them. It runs in the guest."""
+"""A mount and a storage node with two throttled cables between them. It is in no shift, because it does not pass yet.
+
+usage: SUITE_FACTOR=5 PYTHONPATH=tests/tools PENSTOCK_BIN=PROGRAM tests/suites/rdma/guest python3 -B tests/suites/rdma/links.py
+"""
 
 import json
 import re
@@ -10,7 +13,7 @@ from pathlib import Path
 from suite import IS_LONG, Cluster, isolate, run
 
 NETWORKS = 1, 2
-FIO = "fio --name=file --size=32m --bs=512k --direct=1 --ioengine=libaio --iodepth=8 --output-format=json".split()
+FIO = "fio --name=file --size=24m --bs=128k --direct=1 --ioengine=libaio --iodepth=16 --output-format=json".split()
 
 
 def add_cable(network):
@@ -23,7 +26,7 @@ def add_cable(network):
         run("sh", "-ec", f"""
             ip address add {own}/24 dev {card}; ip link set {card} up
             ip rule add pref 1 iif {card} lookup local; ip route add {other} dev {card} src {own} table 100
-            tc qdisc add dev {card} root tbf rate 16mbit burst 64k limit 8m
+            tc qdisc add dev {card} root tbf rate 24mbit burst 64k limit 8m
             rdma link add rxe{network}{end} type rxe netdev {card}""")
 
 
@@ -66,7 +69,7 @@ def pause_with_cuts():
 isolate()
 for network in NETWORKS:
     add_cable(network)
-with Cluster("--storage", "1", "--transport", "rdma") as cluster:
+with Cluster("--storage", "1", "--transport", "auto") as cluster:
     config = cluster.dir / "storage-1/config.toml"
     addresses = 'listen = "0.0.0.0:7402"\nadvertise = ["10.0.1.2:7402", "10.0.2.2:7402"]'
     config.write_text(re.sub("(?m)^listen = .*", addresses, config.read_text()))
@@ -76,7 +79,8 @@ with Cluster("--storage", "1", "--transport", "rdma") as cluster:
     measure("write")
     chains, packets = cluster.admin("chain", "list"), sent_over_rdma()
     two = {kind: measure(kind) for kind in ("write", "read")}
-    assert (sent_over_rdma() - packets) * 4096 >= 64 << 20, "the data has not used RDMA"
+    assert (sent_over_rdma() - packets) * 4096 >= 48 << 20, "the data has not used RDMA"
+    print(f"rdma: two links carry {two['write'][0] / 1e6:.1f} MB/s of writes and {two['read'][0] / 1e6:.1f} MB/s of reads")
     pause = pause_with_cuts()
     cut(2)
     time.sleep(4)

@@ -14,8 +14,8 @@ use types::{
     id::InodeId,
     limit::{Amount, LimitId, LimitKind, Limits},
     rpc::meta::{
-        At, AttrChange, FilesetChange, GetLimits, Lookup, NameRequest, RenameMode, SetFileset,
-        SetLimitsRequest,
+        At, AttrChange, FilesetChange, GetLimits, ListHeld, Lookup, NameRequest, RenameMode,
+        SetFileset, SetLimitsRequest,
     },
     status::{Status, StatusCode},
     user::Identity,
@@ -249,8 +249,14 @@ impl Quotas {
                 if counted == Some(sum) {
                     break;
                 } else if env.now() > end {
+                    let clients = self.mounts.iter().map(|it| it.files.client().id).collect();
+                    let held = self
+                        .operator
+                        .meta
+                        .call::<ListHeld>(&Identity::root(), &clients)
+                        .await?;
                     return Ok(Some(format!(
-                        "the quota of {top} counts {counted:?}, and has {sum:?}"
+                        "the quota of {top} counts {counted:?}, and has {sum:?}; the mounts hold {held:?}"
                     )));
                 }
                 env.sleep(Duration::from_secs(2)).await;
