@@ -61,7 +61,8 @@ pub struct MgmtdConfig {
     /// same on all members.
     pub margin_ms: u64,
     /// After all replicas of a chain have failed together, how long the first one that returns
-    /// waits for the others, in case its disk has lost writes.
+    /// waits for the others, in case its disk has lost writes. It waits twice as long for a node
+    /// that runs again.
     pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,

@@ -6,6 +6,7 @@ pub(crate) mod follow_maps;
 pub(crate) mod heartbeat;
 pub(crate) mod leaving;
 pub(crate) mod lifecycle;
+mod merge;
 pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod resync;

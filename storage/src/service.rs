@@ -14,9 +14,9 @@ use types::{
         storage::{
             AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
             ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, GetDiskUse,
-            ListChunks, ListFiles, ListShards, ListTargets, MeasureFiles, QueryChunks,
-            QueryLastChunk, ReadChunks, ReadDone, ReportNow, SealLayers, SettleUpdates,
-            UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
+            ListChannels, ListChunks, ListFiles, ListShards, ListTargets, MeasureFiles,
+            QueryChunks, QueryLastChunk, ReadChunks, ReadDone, ReportNow, SealLayers,
+            SettleUpdates, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
     status::{Status, StatusCode},
@@ -108,13 +108,18 @@ fn neighbour_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
         })
         .on::<ListChunks, _>(async |node, request, incoming| {
             let (chain, version) = (request.chain, request.chain_version);
-            neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+            neighbours::check(&node, &incoming, chain, version, Sender::Comparing).await?;
             resync::list_chunks(&node, &request, incoming.deadline).await
         })
         .on::<GetDigest, _>(async |node, request, incoming| {
             let (chain, version) = (request.chain, request.chain_version);
-            neighbours::check(&node, &incoming, chain, version, Sender::Predecessor).await?;
+            neighbours::check(&node, &incoming, chain, version, Sender::Comparing).await?;
             resync::digest(&node, &request, incoming.deadline).await
+        })
+        .on::<ListChannels, _>(async |node, (request, skipped), incoming| {
+            let (chain, version) = (request.chain, request.chain_version);
+            neighbours::check(&node, &incoming, chain, version, Sender::Comparing).await?;
+            resync::list_channels(&node, &request, skipped, incoming.deadline).await
         })
         .on::<AdoptChannels, _>(async |node, request, incoming| {
             let (chain, version) = (request.chain, request.chain_version);

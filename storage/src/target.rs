@@ -87,6 +87,8 @@ pub(crate) struct Target {
     /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the
     /// view says Online.
     pub(crate) version_sum: AtomicU64,
+    /// It has served last and is open, so the others of that set may take its chunks (DU4).
+    pub(crate) is_offered: AtomicBool,
     /// Its digest when it was last opened, until a chunk is locked (S6).
     digest: Mutex<Option<ContentDigest>>,
     changes: Arc<Changes>,
@@ -127,6 +129,7 @@ impl Target {
             open_lock: RwLock::new(()),
             unconfirmed: Unconfirmed::default(),
             version_sum: AtomicU64::new(0),
+            is_offered: AtomicBool::new(false),
             digest: Mutex::default(),
             changes,
             undone: AtomicU64::new(0),
@@ -168,7 +171,7 @@ impl Target {
         self.changes.note(self.id);
     }
 
-    /// Sets the digest. The caller holds `open_lock` alone.
+    /// Sets the digest. No update may be under way.
     pub(crate) fn set_digest(&self, digest: Option<ContentDigest>) {
         *self.digest.lock() = digest;
     }

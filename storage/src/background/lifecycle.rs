@@ -22,6 +22,7 @@ use types::{
     version::ChainVersion,
 };
 
+use super::merge;
 use crate::{
     node::Node,
     replica::{
@@ -90,7 +91,7 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
             local,
             routing: map.version,
         };
-        if target.stays_offline() {
+        if target.stays_offline() || is_unlike_others(target, &view, &chain) {
             if publish(node, target, view.local, next(LocalState::Offline)) {
                 return Ok(());
             }
@@ -132,8 +133,10 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
             Step::Reopen => {
                 publish(node, target, view.local, next(LocalState::Offline));
                 reopen(node, target, engine, public).await?;
+                merge::with_others(node, target, &chain).await?;
                 publish(node, target, LocalState::Offline, next(LocalState::Online));
             }
+
             Step::Settle => {
                 // The old view stays until all pending versions are committed. Until then the
                 // target answers no requests.
@@ -170,6 +173,15 @@ fn next_step(target: &Target, view: &View, chain: &Chain) -> Step {
     )
 }
 
+/// Whether the managers take a target for equal to others (S6) by a report from before its node
+/// restarted, although it may have merged since.
+fn is_unlike_others(target: &Target, view: &View, chain: &Chain) -> bool {
+    view.public(target.id) == PublicState::LastServing
+        && chain.state_of(target.id) == Some(PublicState::Serving)
+        && chain.serving().count() > 1
+        && target.digest().is_none()
+}
+
 /// Publishes a view. Returns false when the local state changed meanwhile, so that the step has to
 /// be chosen again.
 fn publish(node: &Node, target: &Target, expected: LocalState, next: View) -> bool {
@@ -192,6 +204,7 @@ async fn reopen(
     engine: &Engine,
     public: PublicState,
 ) -> Result<(), Status> {
+    target.is_offered.store(false, Ordering::SeqCst);
     let pause = target.reopen_after.lock().take();
     if let Some(until) = pause {
         node.env.sleep_until(until).await;
@@ -282,6 +295,7 @@ async fn settle_all(
     version: ChainVersion,
 ) -> Result<(), Status> {
     let _alone = target.open_lock.write().await;
+    target.is_offered.store(false, Ordering::SeqCst);
     target.set_digest(None);
     let (mut from, mut count) = (Some(FIRST_CHUNK), 0_usize);
     while let Some(start) = from {

@@ -64,7 +64,7 @@ use crate::{
     },
 };
 
-pub(crate) use self::receive::{adopt_channels, digest, finish_sync, list_chunks};
+pub(crate) use self::receive::{adopt_channels, digest, finish_sync, list_channels, list_chunks};
 
 /// Chunks in a page.
 const PAGE: usize = 1024;

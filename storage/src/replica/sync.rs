@@ -8,9 +8,12 @@
 use std::cmp::Ordering;
 
 use types::{
-    chunk::{ChunkId, ChunkMeta, ContentDigest},
+    chunk::{ChunkId, ChunkMeta, ContentDigest, PendingMeta},
     id::InodeId,
+    version::ChainVersion,
 };
+
+use crate::replica::update::VERSION_MAX;
 
 /// A page of chunks: all chunks from its start up to `complete_below`.
 #[derive(Clone, Debug)]
@@ -68,11 +71,57 @@ pub(crate) fn compare(mine: &Page, theirs: &Page) -> Differences {
 /// the commit of an acknowledged update need not be durable (W6). A removed chunk keeps its version
 /// (W12). So each update raises the sum.
 pub(crate) fn version_sum(chunks: &[ChunkMeta]) -> u64 {
-    let newest = |meta: &ChunkMeta| {
-        let pending = meta.pending.as_ref();
-        pending.map_or(meta.commit_version, |pending| pending.update_version)
-    };
-    chunks.iter().map(|meta| u64::from(newest(meta).0)).sum()
+    chunks
+        .iter()
+        .map(|meta| u64::from(newest(meta).update_version.0))
+        .sum()
+}
+
+/// The pending version of a chunk, or else the committed one.
+pub(crate) fn newest(meta: &ChunkMeta) -> PendingMeta {
+    meta.pending.clone().unwrap_or(PendingMeta {
+        update_version: meta.commit_version,
+        exists: meta.exists,
+        length: meta.length,
+        chain_version: meta.chain_version,
+        checksum: meta.checksum,
+        tag: meta.tag,
+    })
+}
+
+/// The versions of a target that another one of the last serving set lacks (protocol DU4).
+#[derive(Debug, Default)]
+pub(crate) struct Surplus {
+    /// The newest version of the chain in which one of them was made; `None` if there are none.
+    pub(crate) latest: Option<ChainVersion>,
+    /// How many of them are pending.
+    pub(crate) pending: u64,
+}
+
+impl Surplus {
+    /// Counts a chunk. Returns by how many versions it is ahead, if it can replace the other one.
+    pub(crate) fn add(
+        &mut self,
+        own: Option<&ChunkMeta>,
+        other: Option<&ChunkMeta>,
+    ) -> Option<u32> {
+        let (new, old) = (newest(own?), other.map(newest));
+        let lead = new
+            .update_version
+            .0
+            .checked_sub(old.as_ref().map_or(0, |it| it.update_version.0))?;
+        // The number of a refused or undone update is used again.
+        let content = |it: &PendingMeta| it.exists.then_some((it.length, it.checksum));
+        if lead == 0 && old.is_none_or(|old| content(&old) == content(&new))
+            || new.update_version.0 > VERSION_MAX
+        {
+            return None;
+        }
+        let is_pending = own?.pending.is_some();
+        self.latest = self.latest.max(Some(new.chain_version));
+        self.pending += u64::from(is_pending);
+        (lead > 0 || !is_pending && other?.pending.is_some()).then_some(lead)
+    }
 }
 
 /// Computes the digest of a target from its pages (protocol S6). It covers what `compare` looks at.
@@ -142,11 +191,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use types::{
-        checksum::Checksum,
-        chunk::PendingMeta,
-        version::{ChainVersion, ChunkVersion},
-    };
+    use types::{checksum::Checksum, version::ChunkVersion};
 
     use super::*;
 

@@ -18,6 +18,8 @@ pub(crate) enum Sender {
     Predecessor,
     /// That of any target of the chain, or of its group.
     Member,
+    /// The predecessor, or any member while no target serves (DU4).
+    Comparing,
 }
 
 /// The sender of a request, if it is known to be a storage node.
@@ -51,7 +53,12 @@ pub(crate) async fn check(
     let map = node.routing.current();
     let is_senders = |id| map.targets.get(&id).map(|target| target.node) == sender.node;
     let is_allowed = match wanted {
-        Sender::Predecessor => {
+        Sender::Comparing if view.chain.head().is_none() => view
+            .chain
+            .targets
+            .iter()
+            .any(|member| is_senders(member.id)),
+        Sender::Predecessor | Sender::Comparing => {
             let before = view.chain.predecessor(target.id);
             before.is_some_and(|before| is_senders(before.id))
         }

@@ -322,6 +322,16 @@ impl Cluster {
     fn change_chain(&self, targets: &[(u64, PublicState)]) {
         let mut map = self.map.lock();
         map.version = RoutingVersion(map.version.0 + 1);
+        for &(id, state) in targets {
+            if let Some(node) = map.nodes.get_mut(&NodeId(id as u32)) {
+                let is_dead = state == LastServing && !self.nodes.lock().contains_key(&id);
+                node.status = if is_dead {
+                    NodeStatus::Failed
+                } else {
+                    NodeStatus::Alive
+                };
+            }
+        }
         let version = map
             .chains
             .get(&CHAIN)

@@ -1,6 +1,6 @@
 //! Writes while replicas fail, and what they leave behind.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use types::{
     checksum::Checksum,
@@ -131,9 +131,10 @@ async fn what_a_resync_takes_away_is_not_answered() {
     // As if the other replica had been killed before it made the same write.
     let item = cluster.write_item(chunk(0), 0, b"lost", tag(0, 1));
     cluster.update(2, item, b"lost", LONG).await.unwrap();
+    cluster.kill(2).await;
     cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
-    cluster.start_node(1).await;
     for id in 1..=2 {
+        cluster.start_node(id).await;
         cluster.wait_local(id, LocalState::Online).await;
         cluster.wait_chain(id).await;
     }
@@ -166,6 +167,82 @@ async fn what_a_resync_takes_away_is_not_answered() {
         .await
         .unwrap();
     assert_eq!(bytes, b"lost");
+}
+
+/// Target 1 lacks acknowledged updates, but has more that never reached target 2. Both are stopped.
+/// Its updates are from an earlier version of the chain if `is_old`.
+async fn with_lost_writes(is_old: bool) -> Cluster {
+    let cluster = Cluster::start(2).await;
+    cluster.write(1, chunk(1), 0, b"gone").await.unwrap();
+    cluster.set_chain(&[(2, Serving), (1, Offline)]);
+    for index in 2..8 {
+        leave_pending(
+            &cluster,
+            1,
+            chunk(index),
+            b"more",
+            tag(100 + index as u16, 1),
+        )
+        .await;
+    }
+    cluster.kill(1).await;
+    if is_old {
+        cluster.set_chain(&[(2, Serving), (1, Offline)]);
+    }
+    cluster.wait_chain(2).await;
+    let item = cluster.write_item(chunk(0), 0, b"once", tag(99, 1));
+    cluster.update(2, item, b"once", LONG).await.unwrap();
+    cluster.write(2, chunk(0), 0, b"then").await.unwrap();
+    let item = cluster.item(chunk(1), Update::Remove, cluster.fresh_tag());
+    cluster.update(2, item, b"", LONG).await.unwrap();
+    // It has the number of a version that is pending at target 1.
+    cluster.write(2, chunk(2), 0, b"then").await.unwrap();
+    // A commit need not be durable.
+    leave_pending(&cluster, 2, chunk(9), b"then", tag(98, 1)).await;
+    cluster.kill(2).await;
+    cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+    cluster
+}
+
+/// Seed 3846 of the quotas has found this (DU4).
+#[tokio::test]
+async fn unacknowledged_updates_do_not_make_up_for_lost_ones() {
+    for (order, is_old) in [
+        ([1, 2], false),
+        ([2, 1], false),
+        ([1, 2], true),
+        ([2, 1], true),
+    ] {
+        let cluster = with_lost_writes(is_old).await;
+        for id in order {
+            cluster.start_node(id).await;
+            cluster.wait_local(id, LocalState::Online).await;
+        }
+        let sum = |id| cluster.target(id).version_sum.load(Ordering::SeqCst);
+        let winner = if sum(1) >= sum(2) { 1 } else { 2 };
+        cluster.set_chain(&[(winner, Serving), (3 - winner, Syncing)]);
+        cluster.wait_local(3 - winner, LocalState::UpToDate).await;
+        let retry = cluster.write_item(chunk(0), 0, b"once", tag(99, 1));
+        cluster.update(winner, retry, b"once", LONG).await.unwrap();
+        for index in [0, 2, 9] {
+            let read = cluster.read(winner, chunk(index), ReadMode::Linearizable);
+            assert_eq!(read.await.unwrap().0, b"then", "{order:?}, chunk {index}");
+        }
+        assert!(!cluster.meta(winner, chunk(1)).unwrap().exists);
+        assert_eq!(cluster.meta(winner, chunk(3)).is_none(), is_old);
+        assert_eq!(cluster.contents(1), cluster.contents(2));
+    }
+}
+
+#[tokio::test]
+async fn a_target_that_has_merged_does_not_serve_beside_another_one_without_a_resync() {
+    let cluster = with_lost_writes(false).await;
+    for id in [1, 2] {
+        cluster.start_node(id).await;
+        cluster.wait_local(id, LocalState::Online).await;
+    }
+    cluster.set_chain(&[(1, Serving), (2, Serving)]);
+    cluster.wait_local(2, LocalState::Offline).await;
 }
 
 #[tokio::test]

@@ -50,7 +50,7 @@ macro_rules! messages {
 messages! {
     storage::UpdateChunks, storage::ForwardUpdate, storage::ForwardAll, storage::ReadChunks, storage::ConfirmVersions,
     storage::QueryLastChunk, storage::ListChunks, storage::FinishSync, storage::AdoptChannels,
-    storage::QueryChunks, storage::ListFiles, storage::GetDigest, storage::CheckChunks,
+    storage::QueryChunks, storage::ListFiles, storage::GetDigest, storage::CheckChunks, storage::ListChannels,
     meta::InspectFile, meta::MarkLacking, meta::CorrectCounter, meta::SumUsage,
     manager::SendDetails, manager::ReportUsage, manager::ListClients, manager::GetTop, manager::ListEvents,
     meta::Lookup, meta::GetAttr, meta::SetAttr, meta::Create, meta::Open, meta::Close, meta::Sync,

@@ -30,7 +30,7 @@ methods! { Storage:
     ConfirmVersions = 4, "storage.confirm_versions", ConfirmVersionsRequest => Vec<ChunkVersion>, by STORAGE;
     /// The highest chunk of a file on a chain (D6). Any serving target answers.
     QueryLastChunk = 5, "storage.query_last_chunk", QueryLastChunkRequest => Option<LastChunk>, by META.and(CLIENTS);
-    /// Resync: a page of the successor's chunks (S2).
+    /// A page of the chunks of a target that is syncing (S2) or has served last (DU4).
     ListChunks = 7, "storage.list_chunks", ListChunksRequest => ListChunksReply, by STORAGE;
     /// Resync: the syncing target holds everything now (S5).
     FinishSync = 8, "storage.finish_sync", FinishSyncRequest => (), by STORAGE;
@@ -47,8 +47,8 @@ methods! { Storage:
     ReportNow = 13, "storage.report_now", () => (), by STORAGE;
     /// Replica to successor: several small changes, each as with `ForwardUpdate` (BA7).
     ForwardAll = 14, "storage.forward_all", Vec<ForwardRequest> => ForwardAllReply, by STORAGE;
-    /// Resync: the digest of the syncing target, unless it has a pending or damaged chunk, or has
-    /// changed since it was opened (S6).
+    /// The digest of a target that is syncing or has served last, unless it has a pending or
+    /// damaged chunk, or has changed since it was opened (S6).
     GetDigest = 15, "storage.get_digest", FinishSyncRequest => Option<ContentDigest>, by STORAGE;
     /// Operator to a serving target: a page of its chunks. With `true`, their data is read and
     /// verified too (CK2).
@@ -63,6 +63,9 @@ methods! { Storage:
     ListShards = 20, "storage.list_shards", ListChunksRequest => ListChunksReply, by STORAGE;
     /// Finishes the pending versions at all heads of this node (protocol FA4).
     SettleUpdates = 21, "storage.settle_updates", () => (), by ADMINS;
+    /// To a target that has served last: a page of its table of channels, without that many entries
+    /// at the start. An empty page is the last one (DU4).
+    ListChannels = 22, "storage.list_channels", (FinishSyncRequest, u64) => Vec<ChannelDone>, by STORAGE;
 }
 
 /// How far a layer is on a chain. The number is the version of its marker.

@@ -244,6 +244,15 @@ impl Planner<'_> {
     ) -> Option<Instant> {
         let members = chain.targets.iter().zip(states);
         let set = members.filter(|(member, _)| member.state == PublicState::LastServing);
+        // A node that has returned in time still has to open and merge its target (DU4).
+        let is_opening = set.clone().any(|(member, (_, local))| {
+            !local.is_alive()
+                && self
+                    .routing()
+                    .targets
+                    .get(&member.id)
+                    .is_some_and(|it| self.heard.live(it.node).is_some())
+        });
         let mut alive = set.map(|(_, (_, local))| local.is_alive());
         if !alive.clone().any(|is_alive| is_alive)
             || self.timers.mistake == Some(Mistake::TrustFirstDisk)
@@ -252,7 +261,7 @@ impl Planner<'_> {
             return None;
         }
         let since = *self.timers.returning.entry(chain.id).or_insert(self.now);
-        let until = since + self.heard.times.last_serving_wait;
+        let until = since + self.heard.times.last_serving_wait * if is_opening { 2 } else { 1 };
         (self.now < until && !alive.all(|is_alive| is_alive)).then_some(until)
     }
 

@@ -133,6 +133,25 @@ async fn a_chain_continues_with_the_highest_sum_when_all_are_back_or_the_wait_is
     }
 }
 
+/// Checks protocol DU5.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_returns_just_in_time_may_finish_its_merge() {
+    let mut world = World::settled();
+    world.at(2500).decide();
+    for second in 3..=63 {
+        assert_eq!(world.states(), [LastServing; 3], "{second}");
+        world
+            .at(second * 1000)
+            .report(1, LocalState::Online)
+            .unwrap();
+        if second >= 30 {
+            world.report(2, LocalState::Offline).unwrap();
+        }
+        world.decide();
+    }
+    assert_eq!(world.states()[0], Serving);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_being_declared_failed_gets_no_lease() {
     let mut world = World::settled();

@@ -9,7 +9,7 @@ use types::{
     chunk::ContentDigest,
     id::{ChainId, TargetId},
     rpc::storage::{
-        AdoptChannelsRequest, CHANNELS_LENGTH_MAX, FinishSyncRequest, ListChunksReply,
+        AdoptChannelsRequest, CHANNELS_LENGTH_MAX, ChannelDone, FinishSyncRequest, ListChunksReply,
         ListChunksRequest,
     },
     status::{Status, StatusCode},
@@ -45,6 +45,49 @@ async fn syncing_target(
     Ok(target)
 }
 
+/// The target whose chunks another one compares with its own, in a resync or a merge (DU4).
+async fn compared_target(
+    node: &Node,
+    naming: &FinishSyncRequest,
+    deadline: Instant,
+) -> Result<Arc<Target>, Status> {
+    let target = node.target_of(naming.chain)?;
+    check_named(node, &target, naming.target)?;
+    let view = node.catch_up(&target, naming.chain_version, deadline).await;
+    if view.public(target.id) == PublicState::LastServing
+        && target.is_offered.load(Ordering::SeqCst)
+    {
+        return Ok(target);
+    }
+    syncing_target(
+        node,
+        naming.chain,
+        naming.target,
+        naming.chain_version,
+        deadline,
+    )
+    .await
+}
+
+/// A page of the table of channels. New entries make no other one move to an earlier page.
+///
+/// # Errors
+/// When this target is neither syncing nor has served last.
+pub(crate) async fn list_channels(
+    node: &Node,
+    naming: &FinishSyncRequest,
+    skipped: u64,
+    deadline: Instant,
+) -> Result<Vec<ChannelDone>, Status> {
+    let target = compared_target(node, naming, deadline).await?;
+    let mut channels = target.disk.engine()?.channels(target.id)?;
+    channels.sort_unstable_by_key(|it| (it.tag.client, it.tag.channel));
+    let rest = channels
+        .into_iter()
+        .skip(usize::try_from(skipped).unwrap_or(usize::MAX));
+    Ok(rest.take(CHANNELS_LENGTH_MAX).collect())
+}
+
 /// Prevents a syncing target from being reopened. What it learns of channels now must not get into
 /// the table of a later resync, which starts empty.
 ///
@@ -62,43 +105,41 @@ async fn keep_syncing<'a>(
     Ok(open)
 }
 
-/// A page of this target's chunks, for its predecessor.
+/// A page of this target's chunks.
 ///
 /// # Errors
-/// When this target is not syncing.
+/// When this target is neither syncing nor has served last.
 pub(crate) async fn list_chunks(
     node: &Node,
     request: &ListChunksRequest,
     deadline: Instant,
 ) -> Result<ListChunksReply, Status> {
-    let target = syncing_target(
-        node,
-        request.chain,
-        request.target,
-        request.chain_version,
-        deadline,
-    )
-    .await?;
+    let naming = FinishSyncRequest {
+        chain: request.chain,
+        chain_version: request.chain_version,
+        target: request.target,
+    };
+    let target = compared_target(node, &naming, deadline).await?;
     let limit = (request.limit as usize).clamp(1, PAGE);
     let mut chunks = target.disk.engine()?.list(target.id, request.from, limit)?;
     let next = next_page(&chunks, limit);
     // A damaged chunk is not listed, so that the predecessor sends it.
-    chunks.retain(|meta| !target.is_damaged(meta.id));
+    if !target.is_offered.load(Ordering::SeqCst) {
+        chunks.retain(|meta| !target.is_damaged(meta.id));
+    }
     Ok(ListChunksReply { chunks, next })
 }
 
-/// The digest of this target, for its predecessor.
+/// The digest of this target.
 ///
 /// # Errors
-/// When this target is not syncing.
+/// When this target is neither syncing nor has served last.
 pub(crate) async fn digest(
     node: &Node,
     request: &FinishSyncRequest,
     deadline: Instant,
 ) -> Result<Option<ContentDigest>, Status> {
-    let version = request.chain_version;
-    let target = syncing_target(node, request.chain, request.target, version, deadline).await?;
-    Ok(target.digest())
+    Ok(compared_target(node, request, deadline).await?.digest())
 }
 
 /// The predecessor sends the updates that are done (W2). They are durable when this returns, and

@@ -1,0 +1,306 @@
+//! A target that has served last compares itself with the others before it reports (protocol DU4,
+//! ADR 0054). If both have versions that the other lacks, their sums do not tell which one has all
+//! acknowledged writes. Then this target takes those of the other one.
+//!
+//! They are stored as pending versions, and count only if the chain continues with this target.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use common::env::Instant;
+use engine::{Change, UpdateRequest};
+use types::{
+    chain::Chain,
+    checksum::Checksum,
+    chunk::{ChunkId, PendingMeta, Update},
+    id::TargetId,
+    layout::CHUNK_SIZE_MAX,
+    node::NodeStatus,
+    rpc::{
+        Rpc,
+        storage::{
+            FinishSyncRequest, GetDigest, ListChannels, ListChunks, ListChunksRequest, ReadMode,
+        },
+    },
+    status::{Status, StatusCode},
+    target::PublicState,
+};
+
+use super::shards;
+use crate::{
+    node::Node,
+    replica::{
+        role::address_of,
+        sync::{FIRST_CHUNK, Page, Surplus, compare, newest, next_page},
+        version::size_class,
+    },
+    target::Target,
+};
+
+/// A target that lacks more chunks than this has the lower sum anyway.
+const CHUNKS_MAX: usize = 1 << 14;
+const PAGE: usize = 1024;
+/// The time for all other targets together. The managers wait longer for a node that runs (DU5).
+const MERGE_LIMIT: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The comparison with one other target.
+struct Merge<'a> {
+    node: &'a Node,
+    target: &'a Target,
+    chain: &'a Chain,
+    other: TargetId,
+    deadline: Instant,
+    /// By how much the sum of versions has risen.
+    gain: u64,
+}
+
+#[derive(Default)]
+struct Comparison {
+    mine: Surplus,
+    theirs: Surplus,
+    /// What can be taken, and by how many versions it is ahead.
+    newer: Vec<(ChunkId, PendingMeta, u32)>,
+}
+
+/// Merges a target that has served last. Only complete comparisons raise its sum of versions, or it
+/// could win with a part of what it has lost.
+///
+/// # Errors
+/// When the chain has changed meanwhile.
+pub(super) async fn with_others(node: &Node, target: &Target, chain: &Chain) -> Result<(), Status> {
+    if chain.state_of(target.id) != Some(PublicState::LastServing) {
+        return Ok(());
+    }
+    // Of two targets that are opened at the same time, at least one finds the other.
+    target.is_offered.store(true, Ordering::SeqCst);
+
+    let others = chain
+        .targets
+        .iter()
+        .filter(|it| it.state == PublicState::LastServing && it.id != target.id);
+    let count = u32::try_from(others.clone().count()).unwrap_or(1);
+    for other in others {
+        let deadline = node.env.now() + MERGE_LIMIT / count;
+        let mut merge = Merge {
+            node,
+            target,
+            chain,
+            other: other.id,
+            deadline,
+            gain: 0,
+        };
+        merge.run().await?;
+    }
+    Ok(())
+}
+
+impl Merge<'_> {
+    async fn run(&mut self) -> Result<(), Status> {
+        let (env, mut is_open) = (&self.node.env, false);
+        loop {
+            let Err(status) = self.attempt(&mut is_open).await else {
+                return Ok(());
+            };
+            let map = self.node.routing.current();
+            if map
+                .chains
+                .get(&self.chain.id)
+                .is_none_or(|it| it.version != self.chain.version)
+            {
+                return Err(Status::new(
+                    StatusCode::ChainVersionMismatch,
+                    "the chain has changed while the target was opened",
+                ));
+            }
+            let may_pass = matches!(
+                status.code,
+                StatusCode::Unreachable
+                    | StatusCode::DeadlineExceeded
+                    | StatusCode::Overloaded
+                    | StatusCode::ChainVersionMismatch
+                    | StatusCode::VersionGone
+            );
+            let is_alive = map
+                .node_of(self.other)
+                .is_some_and(|it| it.status == NodeStatus::Alive);
+            if !(is_open || may_pass && is_alive) {
+                // It compares itself with this target when it is opened.
+                return Ok(());
+            }
+            if !may_pass || env.now() >= self.deadline {
+                tracing::warn!(target = self.target.id.0, other = self.other.0, %status,
+                    "cannot merge two replicas that have served last; the one with more updates continues");
+                return Ok(());
+            }
+            env.sleep(PAUSE).await;
+        }
+    }
+
+    async fn attempt(&mut self, is_open: &mut bool) -> Result<(), Status> {
+        let naming = FinishSyncRequest {
+            chain: self.chain.id,
+            chain_version: self.chain.version,
+            target: self.other,
+        };
+        let digest = self.ask::<GetDigest>(&naming).await?;
+        *is_open = true;
+        if digest.is_some() && digest == self.target.digest() {
+            return Ok(());
+        }
+        let Comparison {
+            mine,
+            theirs,
+            newer,
+        } = self.compare().await?;
+        let sum = self.target.version_sum.load(Ordering::SeqCst);
+        let sum = match mine.latest.zip(theirs.latest) {
+            None if self.gain == 0 => sum,
+            // The chain has gone on without the earlier ones, so a resync may have undone them.
+            Some((own, other)) if self.gain == 0 && own < other => sum.saturating_sub(mine.pending),
+            Some((own, other)) if self.gain == 0 && own > other => sum + theirs.pending,
+            _ if newer.len() > CHUNKS_MAX => {
+                return Err(Status::new(
+                    StatusCode::ReplicaDiverged,
+                    "too many chunks differ",
+                ));
+            }
+            _ => {
+                for (chunk, version, lead) in newer {
+                    self.take(chunk, version).await?;
+                    self.gain += u64::from(lead);
+                }
+                self.adopt_channels(naming).await?;
+                // With equal sums, the target that has seen both is the safer choice.
+                sum + self.gain + 1
+            }
+        };
+        self.target.version_sum.store(sum, Ordering::SeqCst);
+        Ok(())
+    }
+
+    async fn compare(&self) -> Result<Comparison, Status> {
+        let (engine, mut next, mut found) = (
+            self.target.disk.engine()?,
+            Some(FIRST_CHUNK),
+            Comparison::default(),
+        );
+        while let Some(from) = next {
+            let request = ListChunksRequest {
+                chain: self.chain.id,
+                chain_version: self.chain.version,
+                target: self.other,
+                from,
+                limit: u32::MAX,
+            };
+            let reply = self.ask::<ListChunks>(&request).await?;
+            let chunks = engine.list(self.target.id, from, PAGE)?;
+            let pages = [
+                Page {
+                    complete_below: next_page(&chunks, PAGE),
+                    chunks,
+                },
+                Page {
+                    complete_below: reply.next,
+                    chunks: reply.chunks,
+                },
+            ];
+            let differences = compare(&pages[0], &pages[1]);
+            for id in differences.chunks {
+                let [own, other] = pages.each_ref().map(|page| {
+                    page.chunks
+                        .get(page.chunks.binary_search_by_key(&id, |it| it.id).ok()?)
+                });
+                found.mine.add(own, other);
+                if let Some((lead, other)) = found.theirs.add(other, own).zip(other)
+                    && found.newer.len() <= CHUNKS_MAX
+                {
+                    found.newer.push((id, newest(other), lead));
+                }
+            }
+            next = differences.next;
+        }
+        Ok(found)
+    }
+
+    async fn adopt_channels(&self, naming: FinishSyncRequest) -> Result<(), Status> {
+        let (engine, mut request) = (self.target.disk.engine()?, (naming, 0));
+        loop {
+            let channels = self.ask::<ListChannels>(&request).await?;
+            if channels.is_empty() {
+                return Ok(());
+            }
+            engine.adopt_channels(self.target.id, &channels).await?;
+            request.1 += channels.len() as u64;
+        }
+    }
+
+    async fn ask<M: Rpc>(&self, request: &M::Request) -> Result<M::Response, Status> {
+        self.check_time()?;
+        let address = address_of(&self.node.routing.current(), self.other)?;
+        self.node
+            .endpoint
+            .ask::<M>(&address, &self.node.caller(), request, self.deadline)
+            .await
+    }
+
+    fn check_time(&self) -> Result<(), Status> {
+        (self.node.env.now() < self.deadline)
+            .then_some(())
+            .ok_or_else(too_slow)
+    }
+
+    /// The write is never given up, because it must not land after the target has reported.
+    async fn take(&self, chunk: ChunkId, version: PendingMeta) -> Result<(), Status> {
+        self.check_time()?;
+        let (env, length) = (&self.node.env, version.length);
+        // This limits the memory of all targets of the disk.
+        let permit = self.target.disk.pace.begin(env, length.into());
+        let _permit = env
+            .timeout_at(self.deadline, permit)
+            .await
+            .map_err(|_| too_slow())?;
+        let mut request = UpdateRequest {
+            key: self.target.key(chunk),
+            chunk_size: size_class(length.min(CHUNK_SIZE_MAX)),
+            change: Change::Update(Update::Remove),
+            update_version: version.update_version,
+            chain_version: version.chain_version,
+            tag: version.tag,
+            payload: None,
+            payload_checksum: Checksum::default(),
+        };
+        if version.exists {
+            let read = shards::read(
+                self.node,
+                self.chain,
+                self.other,
+                ReadMode::Stored,
+                chunk,
+                length.min(CHUNK_SIZE_MAX),
+            );
+            let (done, content) = env
+                .timeout_at(self.deadline, read)
+                .await
+                .map_err(|_| too_slow())??;
+            if (done.commit_version, done.checksum) != (version.update_version, version.checksum) {
+                return Err(Status::new(
+                    StatusCode::VersionGone,
+                    format!("chunk {chunk} has changed"),
+                ));
+            }
+            request.change = Change::Replace { length };
+            (request.payload, request.payload_checksum) =
+                (Some(content.freeze()), version.checksum);
+        }
+        self.target.set_digest(None);
+        self.target.disk.engine()?.update(request).await?;
+        Ok(())
+    }
+}
+
+fn too_slow() -> Status {
+    Status::new(
+        StatusCode::DeadlineExceeded,
+        "the comparison takes too long",
+    )
+}
