@@ -32,6 +32,7 @@ use common::{
 use discovery::OPERATION_LIMIT;
 use files::{BegunOperation, FileSystem, HandleId, Needs, Tenant, WriteOptions};
 use fuse_session::{Effect, Entry, Header, Limits, Message, Offer, Operation, Reply, Request};
+use futures::future::select;
 use tokio::{runtime::Handle, sync::Notify};
 use types::{
     dentry::Name,
@@ -306,9 +307,13 @@ impl Adapter {
             let waiting = trace::step("limit of requests", Subject::None);
             // If this fails, the time limit of the operation has passed, and its first step returns
             // the error.
-            let _permit = core.files.admit(user, needs).await;
+            let permit = core.files.admit(user, needs).await.ok();
             drop(waiting);
-            work(core.clone()).await;
+            select(
+                pin!(work(core.clone())),
+                pin!(core.files.hold(user, needs, permit)),
+            )
+            .await;
         });
     }
 

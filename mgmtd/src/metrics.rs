@@ -24,6 +24,8 @@ pub(crate) const CLUSTER_BACKUP_AGE_SECONDS: &str = "penstock_cluster_backup_age
 pub(crate) const CLUSTER_DISK_USED_BYTES: &str = "penstock_cluster_disk_used_bytes";
 /// Capacity, by node and disk.
 pub(crate) const CLUSTER_DISK_CAPACITY_BYTES: &str = "penstock_cluster_disk_capacity_bytes";
+/// Replicas that are set aside, by node and disk.
+pub(crate) const CLUSTER_DISK_SET_ASIDE: &str = "penstock_cluster_disk_set_aside";
 /// The median time of an operation, by node and disk.
 pub(crate) const CLUSTER_DISK_OPERATION_SECONDS: &str = "penstock_cluster_disk_operation_seconds";
 /// The throughput of the disks, by node and direction. Writes count on each replica.

@@ -208,6 +208,9 @@ impl Closes {
                 .end_session(identity, file.inode, id, None)
                 .await;
             drop(kept);
+            if file.has_offered_hold.load(Ordering::Relaxed) {
+                self.sessions.end_again_later(identity, file.inode, id);
+            }
         }
         self.release_unused_locks(file.inode);
     }

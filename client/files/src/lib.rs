@@ -65,7 +65,7 @@ mod workers;
 mod write;
 
 use std::{
-    future::Future,
+    future::{Future, pending},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -78,6 +78,7 @@ use handover::Handover;
 use types::{
     grant::Grant,
     id::{InodeId, NodeId},
+    rpc::{Rpc, storage::UpdateChunks},
     status::Status,
     timeouts::SEND_LIMIT,
 };
@@ -121,6 +122,8 @@ pub use self::{
 /// The default number of operations of one user that run at the same time. It applies separately to
 /// operations that need storage nodes and to those that do not.
 const USER_OPERATIONS_MAX: usize = 512;
+/// See `FileSystem::hold`.
+const PARKED_AFTER: Duration = Duration::from_secs(1);
 /// How long `disconnect` waits for operations that are under way.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
 /// How long `disconnect` waits until all files are closed at the metadata servers.
@@ -454,17 +457,23 @@ impl FileSystem {
         head.map_or(Route::Any, kind)
     }
 
-    /// The route of an operation that waits for the buffered data of a file.
-    pub fn route_of_buffer(&self, handle: HandleId) -> Route {
-        let oldest = self
-            .ctx
-            .handles
-            .file(handle)
-            .ok()
-            .and_then(|open| write::outages::oldest_offset(&open.file));
-        oldest.map_or(Route::Any, |offset| {
-            self.route(handle, offset, Route::Writes)
-        })
+    /// Holds the permit of an operation until the future is dropped. A call such as `fsync` may
+    /// wait for writes that are stuck, or that need a permit themselves. So it gives its own back
+    /// after a while, and counts against a higher limit (protocol HM7).
+    pub async fn hold(&self, user: Tenant, needs: Needs, permit: Option<Portion>) {
+        if let Needs::Metadata | Needs::Storage(Route::Any) = needs {
+            while !self.ctx.client.routing.has_long_wait(UpdateChunks::NAME) {
+                self.env().sleep(PARKED_AFTER).await;
+                // A slow metadata server must not get more requests.
+                if needs != Needs::Metadata {
+                    break;
+                }
+            }
+            let _parked = Box::pin(self.ctx.user_limits.parked.take(user, Route::Any, 0, 1)).await;
+            drop(permit);
+            return pending().await;
+        }
+        pending().await
     }
 
     /// Waits for memory for `bytes` of data that a program writes. The memory counts as used until

@@ -6,7 +6,7 @@
 //! it does not use.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -262,8 +262,10 @@ impl Rights {
     /// ends when the file is closed.
     fn keep_open(&self, inode: InodeId) -> Option<SessionId> {
         let files = &self.ctx.files;
+        let file = files.get(inode).filter(|file| file.is_open())?;
+        file.has_offered_hold.store(true, Ordering::Relaxed);
         // A cache asks again and again about a file that stays open.
-        if let Some(session) = files.get(inode).filter(|file| file.is_open())?.hold() {
+        if let Some(session) = file.hold() {
             return Some(session);
         }
         let session = self.ctx.new_session();

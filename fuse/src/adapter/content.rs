@@ -8,7 +8,7 @@ use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::{InodeId, LockOwner};
 
-use super::{Adapter, replies};
+use super::{Adapter, interrupts::is_ending, replies};
 use crate::{
     core::{Core, Descriptor},
     errno,
@@ -163,6 +163,11 @@ impl Adapter {
 
     pub(super) fn flush(&self, header: Header, handle: HandleId, owner: LockOwner, reply: Reply) {
         let inode = self.inode(header.inode);
+        let context = self.runtime.enter();
+        self.core
+            .files
+            .keep_locks_for_rings(inode, || is_ending(header.thread));
+        drop(context);
         let work = move |core: Arc<Core>| async move {
             let flushed = core.files.flush(handle, owner).await;
             if core.files.access_of(handle).is_some_and(Access::writes)
@@ -173,8 +178,7 @@ impl Adapter {
             }
             flushed
         };
-        let route = self.core.files.route_of_buffer(handle);
-        self.run_empty(header, Needs::Storage(route), "flush", reply, work);
+        self.run_empty(header, Needs::Storage(Route::Any), "flush", reply, work);
     }
 
     pub(super) fn release(&self, handle: HandleId, reply: Reply) {
@@ -191,8 +195,7 @@ impl Adapter {
                 core.files.sync(handle).await
             }
         };
-        let route = self.core.files.route_of_buffer(handle);
-        self.run_empty(header, Needs::Storage(route), "fsync", reply, work);
+        self.run_empty(header, Needs::Storage(Route::Any), "fsync", reply, work);
     }
 
     /// The kernel has written back mapped pages before it sends this.

@@ -139,6 +139,13 @@ impl OpenElsewhere {
         });
     }
 
+    /// To be called when the operation ends a session of a removed file. The clients are asked
+    /// again then, and an old answer can still name this session.
+    pub(crate) fn closes(&self, inode: InodeId, session: SessionId) {
+        self.asks(inode);
+        self.all.ends(inode, session);
+    }
+
     /// Takes the answers for the files that had no reader so far. Returns whether the operation has
     /// to run again, to store them. So each file causes this once, however many clients answer.
     pub(super) fn take_answers(&self) -> bool {
@@ -356,6 +363,22 @@ mod tests {
         assert_eq!(second.ended(), [(FILE, READER)]);
         drop(second);
         assert!(all.0.lock().is_empty());
+    }
+
+    /// Seed 7761 of the quotas has found this (DU9).
+    #[test]
+    fn a_close_does_not_store_its_own_session_again() {
+        let close = OpenElsewhere::default();
+        close.closes(FILE, READER.1);
+        close.asks(FILE);
+        let (client, session) = READER;
+        close.add_answer(meta::Reader {
+            inode: FILE,
+            client,
+            session,
+            grant: None,
+        });
+        assert!(!close.take_answers());
     }
 
     /// Checks protocol DU8 and DU9.

@@ -1,7 +1,7 @@
 //! What the leader shows on its admin port: the cluster as the scheduler has seen it last, and the
 //! recent events.
 
-use std::{fmt::Write as _, sync::Arc};
+use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
 use types::{
     health::{Event, Kind, Overview},
@@ -178,6 +178,19 @@ impl View {
 
     fn add_disk_metrics(&self, text: &mut String) {
         let mut gauge = |name: &str, values| add_gauge(text, name, values);
+        let mut aside = BTreeMap::<String, f64>::new();
+        for target in self
+            .facts
+            .space
+            .set_aside
+            .iter()
+            .filter_map(|id| self.routing.targets.get(id))
+        {
+            *aside
+                .entry(format!(r#"node="{}",disk="{}""#, target.node, target.disk))
+                .or_default() += 1.0;
+        }
+        gauge(metrics::CLUSTER_DISK_SET_ASIDE, aside.into_iter().collect());
         let of_disks = |value: fn(&DiskSpace) -> Option<f64>| {
             let disks = self.facts.disks.values();
             disks

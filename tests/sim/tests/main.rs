@@ -146,6 +146,15 @@ fn seed_19973_frees_a_file_that_was_closed_during_a_slow_removal() {
     assert_eq!(sim::run(19_973, Load::Quotas).violations, [""; 0]);
 }
 
+/// In the first, a disk that had lost a write won by an unacknowledged one (DU4). In the second, a
+/// close stored its own session again (DU9).
+#[test]
+fn seeds_3846_and_7761_lose_no_write_and_keep_no_session() {
+    for seed in [3846, 7761] {
+        assert_eq!(sim::run(seed, Load::Quotas).violations, [""; 0]);
+    }
+}
+
 /// That load ignores errors, so it would also pass if all its steps failed.
 #[test]
 fn the_load_with_quotas_restores_snapshots_and_reaches_the_limits() {

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from load import LIBRARY, content, start_loads
-from suite import PROGRAM, PYTHON, admin, penstock, put, run, seconds, until
+from suite import IS_LONG, PROGRAM, PYTHON, admin, penstock, put, run, seconds, until
 from world import commands_of
 
 OPEN = """
@@ -188,6 +188,22 @@ def killed_ring(world, others=0):
         yield "the write of a killed program has replaced synced data"
 
 
+def deep_ring(world):
+    """A program is killed without any fault, while most of its writes are still in its ring."""
+    for number, host in enumerate(world.mounts * 3):
+        job = prepare(world, name := f"deep{number}", LOCKED[0] + RING.replace("number % 8", "0"), "print(flush=True); write(2048)")
+        waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=host.dir / name)
+        time.sleep(0.3)
+        begin([job])
+        job.stdout.readline()
+        time.sleep(0.03)
+        job.kill()
+        assert waiter.wait(60) == 0
+        time.sleep(1)
+        if not run("dd", f"if={host.dir}/{name}/file", "bs=4k", "iflag=direct").startswith("later"):
+            yield f"a killed program has replaced what the next one on {host.name} has synced"
+
+
 def stuck_ring(world):
     """More writes wait for one node than their user has permits. All clients accuse that node."""
     jobs = {name: prepare(world, name, RING, "write(2048)") for name in ("one", "two")}
@@ -204,5 +220,39 @@ def stuck_ring(world):
     print(f"| A program reads while 1,000 writes of its user wait for one node | {took:.1f} s | |")
 
 
+def stuck_syncs(world):
+    """More calls wait for buffered data than their user has permits."""
+    host, longest = world.mounts[0], 0
+    run(*host.enter, PROGRAM, "umount", host.dir)
+    host.process.wait(20)
+    host.start("mount", host.dir, "--foreground", "--cluster", f"{host.dir}.toml", "-o", "requests=8")
+    until("the mount", host.dir.is_mount)
+    for name, call in {"fsync": "os.fsync(file)", "truncate": "os.ftruncate(file, 9 << 20)", "utime": "os.utime(file, (1, 1))"}.items():
+        jobs = {it: prepare(world, f"{name}{it}", "", f"[os.pwrite(file, b'x', it << 20) for it in range(8)]; {call}; os.fsync(file)") for it in range(12)}
+        other = prepare(world, name, "", "os.preadv(direct, [block], 0); os.mkdir('new')")
+        with world.repairs:
+            world.cut(host, world.chain()[0])
+            begin(jobs.values())
+            time.sleep(4)
+            begin([other])
+            longest = max(longest, seconds(other.wait, 10))
+            if sum(it.poll() is None for it in jobs.values()) <= 8:
+                yield f"too few calls of {name} have waited"
+        yield from failures(jobs | {"other": other})
+    print(f"| A program reads while more calls of `fsync` wait than its user may have | {longest:.1f} s | |")
+
+
+def removed_key(world):
+    """A mount with buffered data returns after its key was removed."""
+    job = prepare(world, "removed", CALLS["write"], CALLS["fsync"])
+    with world.repairs:
+        world.cut(world.mounts[0], *world.managers, *world.metas, *world.storage)
+        begin([job])
+        penstock("admin", "access", "remove", world.mounts[0].name)
+        time.sleep(60 if IS_LONG else 15)
+    if "Error" not in str(failures({"removed": job})):
+        yield "fsync has not failed"
+
+
 ALL = {"outage": outage, "kills": kills, "giving-up": giving_up, "eviction": eviction, "killed-ring": killed_ring, "stuck-ring": stuck_ring}
-ALL["queued-ring"] = lambda world: killed_ring(world, others=2)
+ALL |= {"queued-ring": lambda world: killed_ring(world, others=2), "deep-ring": deep_ring, "stuck-syncs": stuck_syncs, "removed-key": removed_key}

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -9,7 +10,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from suite import PROGRAM, TOP, admin, penstock, run, status, until, works
+from suite import PROGRAM, PYTHON, TOP, admin, penstock, run, status, until, works
 
 COUNTS = {"mgmtd": 3, "meta": 2, "storage": 4, "gpu": 2}
 CHAINS = 8
@@ -145,6 +146,12 @@ class World:
         """The hosts of the first chain, from its head on."""
         hosts = {self.id_of(host): host for host in self.storage}
         return [hosts[it["node"]] for it in admin("chain", "list")[0]["targets"]]
+
+    def metrics(self):
+        """Those of the leader, which the dashboard shows."""
+        host = self.leader()
+        address = re.findall(r"admin_address=(\S+)", Path(f"{host.name}.log").read_text())[-1]
+        return run(*host.enter, PYTHON, "-I", "-c", f"import http.client; it = http.client.HTTPConnection('{address}'); it.request('GET', '/metrics'); print(it.getresponse().read().decode())")
 
     def problems(self):
         checks = json.loads(status("--json") or '{"checks": [{"id": "silent", "severity": "error", "text": ""}]}')["checks"]

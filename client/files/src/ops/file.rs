@@ -534,7 +534,8 @@ impl FileSystem {
             } else {
                 Ok(())
             };
-            let released = if reported.is_err() && file.is_dirty() {
+            let awaits_rings = file.ring_exits.load(Ordering::SeqCst) > 0;
+            let released = if awaits_rings || reported.is_err() && file.is_dirty() {
                 // Only when the data is on the chains. Otherwise it could overwrite what the next
                 // owner writes.
                 self.parts.locks.release_locks_when_written(holder);

@@ -56,6 +56,8 @@ impl FileSystem {
             waits.until_ended(id, holder, on_conflict).await?;
             let local = waits.lock_locally(id, &handle, holder, lock, on_conflict);
             if local.await? {
+                // The last holder has released it without waiting for its rings (protocol HM6).
+                operation::wait(self.env(), self.ctx.unsettled.until_written(holder.0)).await?;
                 return Ok(None);
             }
             let had_locks = locks.last_request(holder).is_some();
@@ -229,6 +231,7 @@ impl FileSystem {
         }
         *open.file.used.lock() = self.env().now();
         match locks.lock_locally(holder, handle, lockable(lock), self.parts.locks.right()) {
+            LocalLock::Done if self.ctx.unsettled.first_locked(holder.0).is_some() => None,
             LocalLock::Done => Some(Ok(())),
             LocalLock::InTheWay if self.ctx.awaits_release(&open.file) => None,
             LocalLock::InTheWay => Some(Err(locked())),

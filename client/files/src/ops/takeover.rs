@@ -1,6 +1,10 @@
 //! What the next process of a mount calls to continue the work of the previous one (`takeover`).
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use types::id::InodeId;
 
@@ -8,6 +12,7 @@ use crate::{
     FileSystem,
     tables::{
         handles::{FileRecord, HandleId},
+        open_file::OpenFile,
         unsettled::{HeldBack, LockedWrite},
     },
     takeover::Resumed,
@@ -75,6 +80,35 @@ impl FileSystem {
             .lock_table
             .has(inode)
             .then(|| self.ctx.unsettled.add_locked(inode))
+    }
+
+    /// Changes the number of registrations of an open file for the writes of rings.
+    pub fn count_ring_writers(&self, inode: InodeId, change: isize) {
+        if let Some(file) = self.ctx.files.get(inode) {
+            file.ring_writers.fetch_add(change, Ordering::SeqCst);
+        }
+    }
+
+    /// To be called before `flush`. The kernel closes the files of an ending program before its
+    /// rings, which can still have writes. So no lock is passed on until these have ended too.
+    pub fn keep_locks_for_rings(&self, inode: InodeId, is_ending: impl FnOnce() -> bool) {
+        /// The rings of other programs do not end.
+        const LIMIT: Duration = Duration::from_secs(5);
+        let has_rings = |file: &Arc<OpenFile>| file.ring_writers.load(Ordering::SeqCst) > 0;
+        if let Some(file) = self.ctx.files.get(inode).filter(has_rings)
+            && let Some(locks) = self.keep_locks(inode)
+            && is_ending()
+        {
+            let (env, end) = (self.env().clone(), self.env().now() + LIMIT);
+            file.ring_exits.fetch_add(1, Ordering::SeqCst);
+            self.env().spawn_detached("ring-exit", async move {
+                while has_rings(&file) && env.now() < end {
+                    env.sleep(Duration::from_millis(10)).await;
+                }
+                drop(locks);
+                file.ring_exits.fetch_sub(1, Ordering::SeqCst);
+            });
+        }
     }
 
     /// Waits until everything is taken over from the previous process, whose buffers are not needed

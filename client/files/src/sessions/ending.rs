@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use discovery::OPERATION_LIMIT;
 use types::{
     id::{InodeId, SessionId},
     inode::Inode,
@@ -45,6 +46,27 @@ impl Sessions {
             let HeldSession { id, kept } = session;
             this.end_session(&identity, inode, id, None).await;
             drop(kept);
+        });
+    }
+
+    /// Ends a session once more when every removal is over that may have stored it. If this client
+    /// has turned to another server, these do not learn of the first end (protocol DU9).
+    pub(crate) fn end_again_later(
+        self: &Arc<Self>,
+        identity: &Identity,
+        inode: InodeId,
+        session: SessionId,
+    ) {
+        let (this, identity, env) = (
+            Arc::downgrade(self),
+            identity.clone(),
+            self.ctx.env().clone(),
+        );
+        self.ctx.env().spawn_detached("close-again", async move {
+            env.sleep(2 * OPERATION_LIMIT).await;
+            if let Some(this) = this.upgrade().filter(|it| it.ctx.check_connected().is_ok()) {
+                this.end_session_later(&identity, inode, session);
+            }
         });
     }
 

@@ -17,7 +17,7 @@ mod table;
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicIsize, AtomicU64, AtomicUsize, Ordering},
 };
 
 use client::{MetaLeases, Since};
@@ -34,15 +34,16 @@ use types::{
     version::TruncateVersion,
 };
 
-pub(crate) use self::layers::Top;
-pub(crate) use self::reservation::Filling;
-pub(crate) use self::table::OpenFiles;
 use self::{filled::Stored, reservation::Reservation};
 use super::write_buffer::WriteBuffer;
 use crate::cache::{
     inode::{Buffered, ContentStamp, Draft, InodeState},
     record::SharedState,
 };
+
+pub(crate) use self::layers::Top;
+pub(crate) use self::reservation::Filling;
+pub(crate) use self::table::OpenFiles;
 
 /// What all handles of one inode in this process share, such as its write buffer.
 #[derive(Debug)]
@@ -92,6 +93,12 @@ pub(crate) struct OpenFile {
     pub(crate) reservation: Reservation,
     /// Sessions that keep the content after the last name was removed.
     holds: Mutex<Vec<HeldSession>>,
+    /// One of them was named to a server that is removing the file.
+    pub(crate) has_offered_hold: AtomicBool,
+    /// How often it is registered for the writes of rings.
+    pub(crate) ring_writers: AtomicIsize,
+    /// How many ending programs may have left such writes in their rings.
+    pub(crate) ring_exits: AtomicIsize,
     pub(crate) state: Arc<SharedState>,
 }
 
@@ -136,6 +143,9 @@ impl OpenFile {
             reservation: Reservation::default(),
             layout,
             holds: Mutex::default(),
+            has_offered_hold: AtomicBool::new(false),
+            ring_writers: AtomicIsize::new(0),
+            ring_exits: AtomicIsize::new(0),
             state,
         }
     }

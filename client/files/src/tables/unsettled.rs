@@ -37,18 +37,23 @@ impl Unsettled {
         let last = self.locked.lock().1;
         loop {
             let settled = self.settled.notified();
-            if self
-                .locked
-                .lock()
-                .0
-                .range((inode, 0)..=(inode, last))
-                .next()
-                .is_none()
-            {
+            if self.first_locked(inode).is_none_or(|first| first > last) {
                 return;
             }
             settled.await;
         }
+    }
+
+    /// The number of the oldest write under a lock.
+    pub(crate) fn first_locked(&self, inode: InodeId) -> Option<u64> {
+        Some(
+            self.locked
+                .lock()
+                .0
+                .range((inode, 0)..=(inode, u64::MAX))
+                .next()?
+                .1,
+        )
     }
 
     pub(crate) fn add(self: &Arc<Self>, inode: InodeId) -> HeldBack {

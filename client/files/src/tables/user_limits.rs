@@ -28,6 +28,8 @@ const DATA_BYTES_MAX: usize = 1 << 30;
 const READ_BYTES_MAX: usize = 512 << 20;
 /// Memory for reads that each user has besides, so that no user waits for the reads of others.
 const READ_BYTES_OWN: usize = 8 << 20;
+/// The operations of each user that can wait for others without a permit.
+const PARKED_MAX: usize = 4096;
 /// The unit in which this memory is counted.
 const PAGE_BYTES: usize = 4096;
 
@@ -76,6 +78,7 @@ pub(crate) struct UserLimits {
     pub(crate) under_way: Background,
     metadata: Arc<Budget>,
     storage: Arc<Budget>,
+    pub(crate) parked: Arc<Budget>,
     data: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     own_reads: UserPermits,
@@ -89,6 +92,7 @@ impl UserLimits {
             under_way: Background::default(),
             metadata: Budget::for_each_user(max),
             storage: Budget::for_each_user(max),
+            parked: Budget::for_each_user(PARKED_MAX),
             data: Arc::new(Semaphore::new(DATA_BYTES_MAX / PAGE_BYTES)),
             reads: Arc::new(Semaphore::new(READ_BYTES_MAX / PAGE_BYTES)),
             own_reads: UserPermits::new(READ_BYTES_OWN / PAGE_BYTES),

@@ -61,7 +61,7 @@ impl Writes {
 }
 
 /// Where the oldest buffered data of a file belongs.
-pub(crate) fn oldest_offset(file: &OpenFile) -> Option<u64> {
+fn oldest_offset(file: &OpenFile) -> Option<u64> {
     let (oldest, segment) = {
         let buffer = file.buffer.lock();
         (buffer.oldest()?, buffer.segment_bytes())

@@ -27,6 +27,7 @@ impl OpenFile {
         is_synchronous: bool,
         share: Share,
     ) -> Self {
+        files.count_ring_writers(open.inode, open.can_write.into());
         Self {
             files: files.clone(),
             open,
@@ -41,6 +42,8 @@ impl Drop for OpenFile {
     fn drop(&mut self) {
         // When the runtime ends, the whole client ends, and its files are closed with its session.
         if Handle::try_current().is_ok() {
+            self.files
+                .count_ring_writers(self.open.inode, -isize::from(self.open.can_write));
             self.files.close(self.open.handle);
         }
     }

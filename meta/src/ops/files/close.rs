@@ -106,6 +106,9 @@ impl Operation for Close {
         let inode = if request.keeps_removed && inode.nlink == 0 {
             report(txn, ctx, inode, request.session, ending).await?
         } else {
+            if inode.nlink == 0 {
+                ctx.open_elsewhere.closes(inode.id, request.session);
+            }
             end(txn, ctx, inode, request.session, ending).await?
         };
         shown(txn, inode).await

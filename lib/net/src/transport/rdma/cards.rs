@@ -312,7 +312,8 @@ impl Inner {
             })
         };
         let is_on_path = |it: &Candidate| it.gid.ip() == local || has_interface(&it.card);
-        if !local.is_loopback() && env::var(SELECTION).unwrap_or_default().is_empty() {
+        let names_cards = env::var(SELECTION).is_ok_and(|it| !it.is_empty() && it != WITHIN_HOST);
+        if !local.is_loopback() && !names_cards {
             found.retain(is_on_path);
             if found.is_empty() {
                 let why = format!(
