@@ -1,4 +1,4 @@
-"""A mount and a storage node with two throttled cables between them. It is in no shift, because it does not pass yet.
+"""A mount and a storage node with two throttled cables between them. It is in no shift, because it has not been seen to pass.
 
 usage: SUITE_FACTOR=5 PYTHONPATH=tests/tools PENSTOCK_BIN=PROGRAM tests/suites/rdma/guest python3 -B tests/suites/rdma/links.py
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 from suite import IS_LONG, Cluster, isolate, run
 
 NETWORKS = 1, 2
-FIO = "fio --name=file --size=24m --bs=128k --direct=1 --ioengine=libaio --iodepth=16 --output-format=json".split()
+FIO = "fio --name=file --size=16m --bs=128k --direct=1 --ioengine=libaio --iodepth=24 --output-format=json".split()
 
 
 def add_cable(network):
@@ -26,7 +26,7 @@ def add_cable(network):
         run("sh", "-ec", f"""
             ip address add {own}/24 dev {card}; ip link set {card} up
             ip rule add pref 1 iif {card} lookup local; ip route add {other} dev {card} src {own} table 100
-            tc qdisc add dev {card} root tbf rate 24mbit burst 64k limit 8m
+            tc qdisc add dev {card} root tbf rate 12mbit burst 64k limit 8m
             rdma link add rxe{network}{end} type rxe netdev {card}""")
 
 
@@ -43,7 +43,7 @@ def carried():
 def measure(kind):
     """The bytes a second, and the share of the first cable."""
     before = carried()
-    rate = json.loads(run(*FIO, f"--rw={kind}"))["jobs"][0][kind]["bw_bytes"]
+    rate = json.loads(run(*FIO, f"--rw=rand{kind}"))["jobs"][0][kind]["bw_bytes"]
     first, second = (now - then for now, then in zip(carried(), before))
     return rate, first / (first + second)
 
@@ -79,14 +79,15 @@ with Cluster("--storage", "1", "--transport", "auto") as cluster:
     measure("write")
     chains, packets = cluster.admin("chain", "list"), sent_over_rdma()
     two = {kind: measure(kind) for kind in ("write", "read")}
-    assert (sent_over_rdma() - packets) * 4096 >= 48 << 20, "the data has not used RDMA"
+    assert (sent_over_rdma() - packets) * 4096 >= 32 << 20, "the data has not used RDMA"
     print(f"rdma: two links carry {two['write'][0] / 1e6:.1f} MB/s of writes and {two['read'][0] / 1e6:.1f} MB/s of reads")
     pause = pause_with_cuts()
     cut(2)
-    time.sleep(4)
+    # The pause of the cut must not make one link look slower.
+    run(*FIO, "--rw=randrw", "--time_based", "--runtime=8")
     results = {kind: (rate / measure(kind)[0], share) for kind, (rate, share) in two.items()}
     for kind, (gain, share) in results.items():
         print(f"rdma: {kind}s over two links are {gain:.2f} times as fast as over one, and the first carries {100 * share:.0f} %")
     print(f"rdma: a cut link causes a pause of {pause:.1f} s")
-    assert all(gain >= 1.8 and 0.4 <= share <= 0.6 for gain, share in results.values())
+    assert all(1.8 <= gain <= 2.2 and 0.4 <= share <= 0.6 for gain, share in results.values())
     assert pause <= 4 and cluster.admin("chain", "list") == chains
