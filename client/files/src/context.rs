@@ -173,6 +173,17 @@ impl Context {
         flushed.is_some_and(|(handle, at)| self.may_be_released(handle, at))
     }
 
+    /// Waits for the writes to a file that programs have put into rings so far (protocol HM6).
+    pub(crate) async fn until_rings_written(&self, inode: InodeId) {
+        let programs = self.files.get(inode).map(|file| file.rings.lock().clone());
+        for rings in programs.unwrap_or_default() {
+            if let Some(rings) = rings.upgrade() {
+                Box::pin(rings.until_begun()).await;
+            }
+        }
+        self.unsettled.until_written(inode).await;
+    }
+
     fn may_be_released(&self, handle: u64, at: Instant) -> bool {
         self.env().now() < at + RELEASE_LIMIT && self.handles.file(HandleId(handle)).is_ok()
     }

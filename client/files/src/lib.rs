@@ -113,7 +113,7 @@ pub use self::{
     tables::{
         budget::{Budget, Portion, Route},
         handles::{Access, HandleId},
-        unsettled::{HeldBack, LockedWrite},
+        unsettled::{Barrier, HeldBack, RingWrite, WriteRings},
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
     },
     takeover::Resumed,

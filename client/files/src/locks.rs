@@ -244,11 +244,11 @@ impl Locks {
         Ok(inode)
     }
 
-    /// Makes the page cache write back what programs have changed in mappings of a file.
-    pub(crate) async fn write_mapped(&self, handle: &FileHandle) {
-        self.ctx
-            .write_mapped_of(handle.identity.uid, handle.file.inode)
-            .await;
+    /// Makes the page cache write back what programs have changed in mappings of a file, and waits
+    /// for the writes in their rings.
+    pub(crate) async fn collect_writes(&self, user: u32, inode: InodeId) {
+        self.ctx.until_rings_written(inode).await;
+        self.ctx.write_mapped_of(user, inode).await;
     }
 
     /// Releases some locks when other clients can see what was written, unless the owner has
@@ -263,7 +263,7 @@ impl Locks {
         let request = self.ctx.lock_table.last_request(holder);
         let background = &self.ctx.background;
         background.start(self.ctx.env(), "unlock", async move {
-            this.write_mapped(&handle).await;
+            this.collect_writes(handle.identity.uid, holder.0).await;
             this.writes.until_visible(&handle.file).await;
             if this.ctx.lock_table.last_request(holder) == request {
                 this.lock_requests.release(holder, change).await;
@@ -325,6 +325,7 @@ impl Locks {
             return self.lock_requests.release_border(holder).await;
         }
         if let Some(file) = &file {
+            self.ctx.until_rings_written(holder.0).await;
             self.writes.until_visible(file).await;
         }
         self.lock_requests.release(holder, ALL).await;

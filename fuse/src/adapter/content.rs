@@ -8,7 +8,7 @@ use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::{InodeId, LockOwner};
 
-use super::{Adapter, interrupts::is_ending, replies};
+use super::{Adapter, replies};
 use crate::{
     core::{Core, Descriptor},
     errno,
@@ -163,11 +163,7 @@ impl Adapter {
 
     pub(super) fn flush(&self, header: Header, handle: HandleId, owner: LockOwner, reply: Reply) {
         let inode = self.inode(header.inode);
-        let context = self.runtime.enter();
-        self.core
-            .files
-            .keep_locks_for_rings(inode, || is_ending(header.thread));
-        drop(context);
+
         let work = move |core: Arc<Core>| async move {
             let flushed = core.files.flush(handle, owner).await;
             if core.files.access_of(handle).is_some_and(Access::writes)

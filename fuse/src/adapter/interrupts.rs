@@ -193,12 +193,6 @@ fn find_fatal_signal(thread: u32) -> Option<bool> {
     )
 }
 
-/// Whether a thread is closing its files at its end, or is gone.
-pub(super) fn is_ending(thread: u32) -> bool {
-    let status = threads::status(thread);
-    !(status.contains("\nVmSize:") || status.is_empty() && threads::is_hidden(thread))
-}
-
 /// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns
 /// such a signal into SIGKILL only if it dumps no core, and no other one is pending.
 fn is_killed(status: &str) -> bool {

@@ -155,9 +155,10 @@ impl Merge<'_> {
         let sum = self.target.version_sum.load(Ordering::SeqCst);
         let sum = match mine.latest.zip(theirs.latest) {
             None if self.gain == 0 => sum,
-            // The chain has gone on without the earlier ones, so a resync may have undone them.
-            Some((own, other)) if self.gain == 0 && own < other => sum.saturating_sub(mine.pending),
-            Some((own, other)) if self.gain == 0 && own > other => sum + theirs.pending,
+            Some(_) if self.gain == 0 && mine.is_undone_before(&theirs) => {
+                sum.saturating_sub(mine.pending)
+            }
+            Some(_) if self.gain == 0 && theirs.is_undone_before(&mine) => sum + theirs.pending,
             _ if newer.len() > CHUNKS_MAX => {
                 return Err(Status::new(
                     StatusCode::ReplicaDiverged,

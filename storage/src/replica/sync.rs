@@ -96,9 +96,19 @@ pub(crate) struct Surplus {
     pub(crate) latest: Option<ChainVersion>,
     /// How many of them are pending.
     pub(crate) pending: u64,
+    /// Whether one of them is committed, or follows a committed one that the other target lacks.
+    has_committed: bool,
+    /// Whether the other target has continued such a chunk from an earlier state.
+    has_diverged: bool,
 }
 
 impl Surplus {
+    /// Whether a resync may have undone these versions before those of `other` were made. It undoes
+    /// committed ones only after `force-last-serving` or the wait of DU5, so that needs evidence.
+    pub(crate) fn is_undone_before(&self, other: &Self) -> bool {
+        self.latest < other.latest && (!self.has_committed || self.has_diverged)
+    }
+
     /// Counts a chunk. Returns by how many versions it is ahead, if it can replace the other one.
     pub(crate) fn add(
         &mut self,
@@ -120,6 +130,13 @@ impl Surplus {
         let is_pending = own?.pending.is_some();
         self.latest = self.latest.max(Some(new.chain_version));
         self.pending += u64::from(is_pending);
+        if !is_pending || lead > 1 {
+            self.has_committed = true;
+            let committed = other.filter(|it| it.commit_version.0 > 0);
+            self.has_diverged |= committed.is_some_and(|it| {
+                it.commit_version == new.update_version || it.chain_version > new.chain_version
+            });
+        }
         (lead > 0 || !is_pending && other?.pending.is_some()).then_some(lead)
     }
 }

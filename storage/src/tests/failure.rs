@@ -204,6 +204,19 @@ async fn with_lost_writes(is_old: bool) -> Cluster {
     cluster
 }
 
+/// Starts both nodes, and does what the managers would (DU5). Returns the target that serves.
+pub(super) async fn continue_with_higher_sum(cluster: &Cluster, order: [u64; 2]) -> u64 {
+    for id in order {
+        cluster.start_node(id).await;
+        cluster.wait_local(id, LocalState::Online).await;
+    }
+    let sum = |id| cluster.target(id).version_sum.load(Ordering::SeqCst);
+    let winner = if sum(1) >= sum(2) { 1 } else { 2 };
+    cluster.set_chain(&[(winner, Serving), (3 - winner, Syncing)]);
+    cluster.wait_local(3 - winner, LocalState::UpToDate).await;
+    winner
+}
+
 /// Seed 3846 of the quotas has found this (DU4).
 #[tokio::test]
 async fn unacknowledged_updates_do_not_make_up_for_lost_ones() {
@@ -214,14 +227,7 @@ async fn unacknowledged_updates_do_not_make_up_for_lost_ones() {
         ([2, 1], true),
     ] {
         let cluster = with_lost_writes(is_old).await;
-        for id in order {
-            cluster.start_node(id).await;
-            cluster.wait_local(id, LocalState::Online).await;
-        }
-        let sum = |id| cluster.target(id).version_sum.load(Ordering::SeqCst);
-        let winner = if sum(1) >= sum(2) { 1 } else { 2 };
-        cluster.set_chain(&[(winner, Serving), (3 - winner, Syncing)]);
-        cluster.wait_local(3 - winner, LocalState::UpToDate).await;
+        let winner = continue_with_higher_sum(&cluster, order).await;
         let retry = cluster.write_item(chunk(0), 0, b"once", tag(99, 1));
         cluster.update(winner, retry, b"once", LONG).await.unwrap();
         for index in [0, 2, 9] {
@@ -231,6 +237,34 @@ async fn unacknowledged_updates_do_not_make_up_for_lost_ones() {
         assert!(!cluster.meta(winner, chunk(1)).unwrap().exists);
         assert_eq!(cluster.meta(winner, chunk(3)).is_none(), is_old);
         assert_eq!(cluster.contents(1), cluster.contents(2));
+    }
+}
+
+#[tokio::test]
+async fn unacknowledged_updates_do_not_make_up_for_an_old_chunk_that_was_dropped() {
+    for order in [[1, 2], [2, 1]] {
+        let cluster = Cluster::start(2).await;
+        cluster.write(1, chunk(0), 0, b"old").await.unwrap();
+        cluster.set_chain(&[(1, Serving), (2, Serving)]);
+        for index in 1..4 {
+            leave_pending(
+                &cluster,
+                1,
+                chunk(index.into()),
+                b"more",
+                tag(100 + index, 1),
+            )
+            .await;
+        }
+        let (engine, key) = (cluster.engine(1), cluster.target(1).key(chunk(0)));
+        engine.drop_chunk(key).await.unwrap();
+        drop(engine);
+        cluster.kill(1).await;
+        cluster.kill(2).await;
+        cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+        let winner = continue_with_higher_sum(&cluster, order).await;
+        let read = cluster.read(winner, chunk(0), ReadMode::Linearizable);
+        assert_eq!(read.await.unwrap().0, b"old", "{order:?}");
     }
 }
 
@@ -300,7 +334,13 @@ async fn a_removal_settles_what_was_left_pending() {
 }
 
 /// Makes a version pending at a replica, like a write that is never forwarded.
-async fn leave_pending(cluster: &Cluster, id: u64, chunk: ChunkId, content: &[u8], tag: UpdateTag) {
+pub(super) async fn leave_pending(
+    cluster: &Cluster,
+    id: u64,
+    chunk: ChunkId,
+    content: &[u8],
+    tag: UpdateTag,
+) {
     let target = cluster.target(id);
     let engine = cluster.engine(id);
     let before = engine.get(target.key(chunk)).unwrap();

@@ -41,10 +41,13 @@ library, size, mount = ctypes.CDLL("{LIBRARY}"), ctypes.c_size_t, os.path.dirnam
 memory, ring, results = ((ctypes.c_int64 * 8192)() for _ in range(3))
 assert library.hf3fs_reg_fd(file, size(0)) <= 0
 assert library.hf3fs_iovcreate(memory, mount, size(4096), size(0), -1) == library.hf3fs_iorcreate(ring, mount, 2048, False, 0, -1) == 0
-def write(count):
+def submit(count):
     for number in range(count):
         assert library.hf3fs_prep_io(ring, memory, False, size(memory[0]), file, size(number % 8 << 20), size(4096), None) >= 0
     library.hf3fs_submit_ios(ring)
+def write(count):
+    submit(count), wait(count)
+def wait(count):
     while count:
         count -= (done := library.hf3fs_wait_for_ios(ring, results, count, 1, None))
         assert set(results[1 : 3 * done : 3]) == {{4096}}
@@ -189,19 +192,22 @@ def killed_ring(world, others=0):
 
 
 def deep_ring(world):
-    """A program is killed without any fault, while most of its writes are still in its ring."""
-    for number, host in enumerate(world.mounts * 3):
-        job = prepare(world, name := f"deep{number}", LOCKED[0] + RING.replace("number % 8", "0"), "print(flush=True); write(2048)")
-        waiter = subprocess.Popen([PYTHON, "-c", f"{OPEN}{LOCKED[0]}; os.write(file, b'later'); os.fsync(file); os._exit(0)"], cwd=host.dir / name)
-        time.sleep(0.3)
-        begin([job])
-        job.stdout.readline()
-        time.sleep(0.03)
-        job.kill()
-        assert waiter.wait(60) == 0
-        time.sleep(1)
-        if not run("dd", f"if={host.dir}/{name}/file", "bs=4k", "iflag=direct").startswith("later"):
-            yield f"a killed program has replaced what the next one on {host.name} has synced"
+    """A lock ends without any fault, while most writes of its program are still in its ring."""
+    ends = {"kill": "os.kill(os.getpid(), 9)", "exit": "raise SystemExit", "exec": "os.execv('/bin/true', ['true'])", "close": "os.close(direct)"}
+    ends |= {"unlock": "fcntl.lockf(file, fcntl.LOCK_UN)", "downgrade": "fcntl.lockf(file, fcntl.LOCK_SH)"}
+    for host in world.mounts:
+        for end, call in ends.items():
+            name = f"{end}-{host.name}"
+            job = prepare(world, name, LOCKED[0] + RING.replace("number % 8", "0"), f"submit(2048); {call}; wait(2048)")
+            code = f"{OPEN}print(flush=True); fcntl.lockf(file, fcntl.LOCK_SH); os.write(file, b'later'); os.fsync(file); os._exit(0)"
+            waiter = subprocess.Popen([PYTHON, "-c", code], cwd=host.dir / name, stdout=subprocess.PIPE)
+            waiter.stdout.readline()
+            begin([job])
+            assert waiter.wait(60) == 0 and job.wait(60) in (0, -9), job.stdout.read()
+            # Late writes of a program that has ended get time to land.
+            time.sleep(0.5)
+            if not run("dd", f"if={host.dir}/{name}/file", "bs=4k", "iflag=direct").startswith("later"):
+                yield f"after {end}, a ring has replaced what the next holder on {host.name} has synced"
 
 
 def stuck_ring(world):

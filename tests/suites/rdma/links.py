@@ -1,7 +1,4 @@
-"""A mount and a storage node with two throttled cables between them. It is in no shift, because it has not been seen to pass.
-
-usage: SUITE_FACTOR=5 PYTHONPATH=tests/tools PENSTOCK_BIN=PROGRAM tests/suites/rdma/guest python3 -B tests/suites/rdma/links.py
-"""
+"""A mount and a storage node with two throttled cables between them. `run links` starts it."""
 
 import json
 import re

@@ -251,7 +251,7 @@ impl Locks {
         let locks = &self.ctx.lock_table;
         if let Some(file) = file {
             // What was written since, also through mappings, under locks that are released by now.
-            let mapped = self.ctx.write_mapped_of(file.user(), inode);
+            let mapped = self.collect_writes(file.user(), inode);
             operation::wait(self.ctx.env(), mapped).await?;
             self.writes.write_back(file).await?;
             let reported = self.reports.report_sent(file).await;

@@ -519,6 +519,10 @@ impl FileSystem {
             let (id, handle) = (handle, self.ctx.handles.file(handle)?);
             let (file, holder) = (&handle.file, (handle.file.inode, owner));
             let has_locks = self.ctx.lock_table.has_stored(holder);
+            let awaits_rings = has_locks
+                && operation::wait(self.env(), self.ctx.until_rings_written(file.inode))
+                    .await
+                    .is_err();
             let reported = if handle.can_write && !has_locks && self.parts.closes.closes_early(file)
             {
                 file.owes_report.store(true, Ordering::SeqCst);
@@ -534,7 +538,7 @@ impl FileSystem {
             } else {
                 Ok(())
             };
-            let awaits_rings = file.ring_exits.load(Ordering::SeqCst) > 0;
+
             let released = if awaits_rings || reported.is_err() && file.is_dirty() {
                 // Only when the data is on the chains. Otherwise it could overwrite what the next
                 // owner writes.

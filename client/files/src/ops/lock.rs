@@ -48,8 +48,7 @@ impl FileSystem {
         on_conflict: OnConflict<'a>,
     ) -> BoxFuture<'a, Result<Option<Inode>, Status>> {
         Box::pin(async move {
-            let id = handle;
-            let handle = self.ctx.writable(id)?;
+            let (id, handle) = (handle, self.ctx.writable(handle)?);
             let (waits, requests) = (&self.parts.locks, &self.parts.lock_requests);
             let lock = lockable(lock);
             let (locks, holder) = (&self.ctx.lock_table, (handle.file.inode, owner));
@@ -57,7 +56,7 @@ impl FileSystem {
             let local = waits.lock_locally(id, &handle, holder, lock, on_conflict);
             if local.await? {
                 // The last holder has released it without waiting for its rings (protocol HM6).
-                operation::wait(self.env(), self.ctx.unsettled.until_written(holder.0)).await?;
+                operation::wait(self.env(), self.ctx.until_rings_written(holder.0)).await?;
                 return Ok(None);
             }
             let had_locks = locks.last_request(holder).is_some();
@@ -65,7 +64,8 @@ impl FileSystem {
             let deadline = self.env().now() + self.ctx.time_limit();
             let visible = async {
                 if had_locks {
-                    operation::wait(self.env(), waits.write_mapped(&handle)).await?;
+                    let collected = waits.collect_writes(handle.identity.uid, holder.0);
+                    operation::wait(self.env(), collected).await?;
                 }
                 self.parts.writes.report_writes_for(&handle).await
             };
@@ -154,7 +154,13 @@ impl FileSystem {
                 }
             }
             let visible = async {
-                operation::wait(self.env(), self.parts.locks.write_mapped(&handle)).await?;
+                operation::wait(
+                    self.env(),
+                    self.parts
+                        .locks
+                        .collect_writes(handle.identity.uid, holder.0),
+                )
+                .await?;
                 if self.env().makes_mistake(Mistake::UnlockEarly) {
                     return Ok(());
                 }
@@ -231,7 +237,7 @@ impl FileSystem {
         }
         *open.file.used.lock() = self.env().now();
         match locks.lock_locally(holder, handle, lockable(lock), self.parts.locks.right()) {
-            LocalLock::Done if self.ctx.unsettled.first_locked(holder.0).is_some() => None,
+            LocalLock::Done if !open.file.rings.lock().is_empty() => None,
             LocalLock::Done => Some(Ok(())),
             LocalLock::InTheWay if self.ctx.awaits_release(&open.file) => None,
             LocalLock::InTheWay => Some(Err(locked())),

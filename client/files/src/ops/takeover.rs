@@ -1,10 +1,6 @@
 //! What the next process of a mount calls to continue the work of the previous one (`takeover`).
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use types::id::InodeId;
 
@@ -12,8 +8,7 @@ use crate::{
     FileSystem,
     tables::{
         handles::{FileRecord, HandleId},
-        open_file::OpenFile,
-        unsettled::{HeldBack, LockedWrite},
+        unsettled::{HeldBack, RingWrite, WriteRings},
     },
     takeover::Resumed,
 };
@@ -73,41 +68,17 @@ impl FileSystem {
         self.ctx.unsettled.add(inode)
     }
 
-    /// Keeps the locks of a file for a write that may still have to wait (protocol HM6). `None` if
-    /// it has no lock. Such a write must take no permit, because an unlock waits for it with one.
-    pub fn keep_locks(&self, inode: InodeId) -> Option<LockedWrite> {
-        self.ctx
-            .lock_table
-            .has(inode)
-            .then(|| self.ctx.unsettled.add_locked(inode))
+    /// Keeps the locks of a file for a write that was taken from a ring (protocol HM6).
+    pub fn keep_locks(&self, inode: InodeId) -> RingWrite {
+        self.ctx.unsettled.add_write(inode)
     }
 
-    /// Changes the number of registrations of an open file for the writes of rings.
-    pub fn count_ring_writers(&self, inode: InodeId, change: isize) {
+    /// From now on, no lock of an open file is passed on before the writes in these rings.
+    pub fn add_write_rings(&self, inode: InodeId, added: &Arc<WriteRings>) {
         if let Some(file) = self.ctx.files.get(inode) {
-            file.ring_writers.fetch_add(change, Ordering::SeqCst);
-        }
-    }
-
-    /// To be called before `flush`. The kernel closes the files of an ending program before its
-    /// rings, which can still have writes. So no lock is passed on until these have ended too.
-    pub fn keep_locks_for_rings(&self, inode: InodeId, is_ending: impl FnOnce() -> bool) {
-        /// The rings of other programs do not end.
-        const LIMIT: Duration = Duration::from_secs(5);
-        let has_rings = |file: &Arc<OpenFile>| file.ring_writers.load(Ordering::SeqCst) > 0;
-        if let Some(file) = self.ctx.files.get(inode).filter(has_rings)
-            && let Some(locks) = self.keep_locks(inode)
-            && is_ending()
-        {
-            let (env, end) = (self.env().clone(), self.env().now() + LIMIT);
-            file.ring_exits.fetch_add(1, Ordering::SeqCst);
-            self.env().spawn_detached("ring-exit", async move {
-                while has_rings(&file) && env.now() < end {
-                    env.sleep(Duration::from_millis(10)).await;
-                }
-                drop(locks);
-                file.ring_exits.fetch_sub(1, Ordering::SeqCst);
-            });
+            let (mut rings, added) = (file.rings.lock(), Arc::downgrade(added));
+            rings.retain(|it| it.strong_count() > 0 && !it.ptr_eq(&added));
+            rings.push(added);
         }
     }
 

@@ -16,8 +16,8 @@ mod reservation;
 mod table;
 
 use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicIsize, AtomicU64, AtomicUsize, Ordering},
+    Arc, Weak,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
 use client::{MetaLeases, Since};
@@ -36,9 +36,12 @@ use types::{
 
 use self::{filled::Stored, reservation::Reservation};
 use super::write_buffer::WriteBuffer;
-use crate::cache::{
-    inode::{Buffered, ContentStamp, Draft, InodeState},
-    record::SharedState,
+use crate::{
+    cache::{
+        inode::{Buffered, ContentStamp, Draft, InodeState},
+        record::SharedState,
+    },
+    tables::unsettled::WriteRings,
 };
 
 pub(crate) use self::layers::Top;
@@ -95,10 +98,8 @@ pub(crate) struct OpenFile {
     holds: Mutex<Vec<HeldSession>>,
     /// One of them was named to a server that is removing the file.
     pub(crate) has_offered_hold: AtomicBool,
-    /// How often it is registered for the writes of rings.
-    pub(crate) ring_writers: AtomicIsize,
-    /// How many ending programs may have left such writes in their rings.
-    pub(crate) ring_exits: AtomicIsize,
+    /// Of the programs that have registered it for writing.
+    pub(crate) rings: Mutex<Vec<Weak<WriteRings>>>,
     pub(crate) state: Arc<SharedState>,
 }
 
@@ -144,8 +145,7 @@ impl OpenFile {
             layout,
             holds: Mutex::default(),
             has_offered_hold: AtomicBool::new(false),
-            ring_writers: AtomicIsize::new(0),
-            ring_exits: AtomicIsize::new(0),
+            rings: Mutex::default(),
             state,
         }
     }

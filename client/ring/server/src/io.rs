@@ -158,8 +158,8 @@ pub(crate) struct SingleIo {
     pub(crate) shared: Arc<RingSessions>,
     pub(crate) kind: Arc<Kind>,
     pub(crate) io: Io,
-    /// For a write to a locked file.
-    pub(crate) locks: Option<files::LockedWrite>,
+    /// For a write.
+    pub(crate) _locks: Option<files::RingWrite>,
 }
 
 impl SingleIo {
@@ -335,10 +335,7 @@ impl SingleIo {
     async fn run(&self, part: Range<u64>, route: Route) -> Result<Done, Failure> {
         let files = &self.shared.files;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
-        let _permit = match self.locks {
-            Some(_) => None,
-            None => Some(files.admit(self.kind.tenant, Needs::Storage(route)).await?),
-        };
+        let _permit = files.admit(self.kind.tenant, Needs::Storage(route)).await?;
         let work = async {
             match self.kind.direction {
                 Direction::Read => self.read(part).await,

@@ -1,8 +1,8 @@
 //! A file that a program has registered.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
-use files::{Duplicate, FileSystem};
+use files::{Duplicate, FileSystem, WriteRings};
 use handover::HandoverRecord;
 use tokio::runtime::Handle;
 
@@ -23,11 +23,14 @@ pub(crate) struct OpenFile {
 impl OpenFile {
     pub(crate) fn new(
         files: &FileSystem,
+        rings: &Arc<WriteRings>,
         open: Duplicate,
         is_synchronous: bool,
         share: Share,
     ) -> Self {
-        files.count_ring_writers(open.inode, open.can_write.into());
+        if open.can_write {
+            files.add_write_rings(open.inode, rings);
+        }
         Self {
             files: files.clone(),
             open,
@@ -42,8 +45,6 @@ impl Drop for OpenFile {
     fn drop(&mut self) {
         // When the runtime ends, the whole client ends, and its files are closed with its session.
         if Handle::try_current().is_ok() {
-            self.files
-                .count_ring_writers(self.open.inode, -isize::from(self.open.can_write));
             self.files.close(self.open.handle);
         }
     }

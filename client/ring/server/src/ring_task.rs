@@ -10,6 +10,7 @@ use std::{
 };
 
 use common::shutdown::ShutdownSignal;
+use files::Barrier;
 use futures::{
     FutureExt as _,
     future::{BoxFuture, poll_fn},
@@ -20,7 +21,7 @@ use ring::{
     protocol::layout::{COPIED_MAX, Request},
 };
 use rustix::io::Errno;
-use tokio::task::yield_now;
+use tokio::{sync::mpsc, task::yield_now};
 
 use crate::{
     batching::Batching,
@@ -64,6 +65,10 @@ pub(crate) struct RingTask {
     pub(crate) left: Left,
     /// I/Os that the previous process has begun.
     pub(crate) begun: Vec<(Request, HandoverRecord)>,
+    /// From locks that are to be passed on. `None` for a ring that reads.
+    pub(crate) barriers: Option<mpsc::Receiver<Barrier>>,
+    /// Those that wait until `rest` has been started.
+    pub(crate) due: Vec<Barrier>,
 }
 
 /// What the task does next.
@@ -191,6 +196,7 @@ impl RingTask {
             self.kind.departures.clone(),
         );
         let _ended = departures.leave(crate::io::ENDED);
+        (self.barriers, self.due) = (None, Vec::new());
         let mut finished = poll_fn(|context| {
             ready!(self.poll_results(&mut running, context));
             if running.is_empty() {
@@ -265,7 +271,24 @@ impl RingTask {
         self.poll_allowed(context)
     }
 
+    /// A barrier makes one batch of all requests that are due (protocol HM6).
+    fn poll_barriers(&mut self, context: &mut Context<'_>) {
+        while let Some(barriers) = self.barriers.as_mut().filter(|_| self.rest == 0) {
+            self.due.clear();
+            let Poll::Ready(1..) = barriers.poll_recv_many(context, &mut self.due, usize::MAX)
+            else {
+                return;
+            };
+            let waiting = self.queue.waiting().unwrap_or_default();
+            self.rest = self
+                .batching
+                .start(waiting, self.batching.timeout.is_some());
+            self.seen = 0;
+        }
+    }
+
     fn poll_requests(&mut self, patience: &mut Patience, context: &mut Context<'_>) -> Poll<Next> {
+        self.poll_barriers(context);
         if self.rest > 0 {
             return Poll::Ready(Next::Start(self.rest));
         }
@@ -337,7 +360,7 @@ impl RingTask {
                 .as_ref()
                 .ok()
                 .filter(|_| kind.direction == Direction::Write);
-            let locks = write.and_then(|io| shared.files.keep_locks(io.file.open.inode));
+            let locks = write.map(|io| shared.files.keep_locks(io.file.open.inode));
             running.push(Box::pin(async move {
                 let result = match io {
                     Ok(io) => {
@@ -345,7 +368,7 @@ impl RingTask {
                             shared,
                             kind,
                             io,
-                            locks,
+                            _locks: locks,
                         }
                         .perform()
                         .await
@@ -516,6 +539,8 @@ mod tests {
             shared,
             left: Left::default(),
             begun: Vec::new(),
+            barriers: None,
+            due: Vec::new(),
         };
         (task, program)
     }
@@ -628,6 +653,23 @@ mod tests {
         for (milliseconds, done) in [(990, 0), (20, 3)] {
             env.sleep(Duration::from_millis(milliseconds)).await;
             assert_eq!([program.ring.taken(), program.ring.completed()], [done; 2]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_barrier_passes_when_all_earlier_requests_have_begun() {
+        let (env, shutdown) = (Env::real(), Shutdown::new());
+        let (mut task, program) = ring(&env, 1000, Duration::ZERO);
+        let (sender, barriers) = mpsc::channel(1);
+        task.barriers = Some(barriers);
+        let _ring = env.spawn("ring", task.run(shutdown.signal()));
+        for requests in [0, 3, 2700, 2700] {
+            let (barrier, dropped) = tokio::sync::oneshot::channel();
+            program.publish(requests);
+            sender.send(barrier).await.unwrap();
+            dropped.await.unwrap_err();
+            // The program may still complete the last batch.
+            assert_eq!(program.ring.taken(), requests / 1000 * 1000);
         }
     }
 

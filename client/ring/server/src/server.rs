@@ -139,7 +139,13 @@ impl RingServer {
         let share = self.shared.quotas.take(user, Resource::Files, 1)?;
         let open = files.duplicate(handle);
         let open = open.map_err(|status| errno_of(&status))?;
-        let file = OpenFile::new(files, open, registration.is_synchronous, share);
+        let file = OpenFile::new(
+            files,
+            &tables.write_rings,
+            open,
+            registration.is_synchronous,
+            share,
+        );
         let file = Arc::new(file);
         // If the session has ended meanwhile, the file is closed here.
         let number = tables.files.add(file.clone()).ok_or(Errno::NOTCONN)?;

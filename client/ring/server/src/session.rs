@@ -298,7 +298,8 @@ impl Session {
             );
             if let (Ok(open), Ok(share)) = (open, share) {
                 let is_synchronous = file.content.is_synchronous;
-                let open = OpenFile::new(files, open, is_synchronous, share);
+                let open =
+                    OpenFile::new(files, &self.tables.write_rings, open, is_synchronous, share);
                 let _kept = open.kept.set(file.kept).is_ok();
                 self.tables.files.put(file.content.number, Arc::new(open));
             }
@@ -504,6 +505,9 @@ impl Session {
             results: Arc::default(),
             pause: None,
             _shares: shares,
+            barriers: (options.direction == ring::Direction::Write)
+                .then(|| self.tables.write_rings.add()),
+            due: Vec::new(),
             left,
             begun,
         };

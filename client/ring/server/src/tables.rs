@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use common::sync::Mutex;
+use files::WriteRings;
 
 use crate::{memory::Memory, open_file::OpenFile};
 
@@ -11,6 +12,7 @@ use crate::{memory::Memory, open_file::OpenFile};
 pub(crate) struct Tables {
     pub(crate) files: Table<OpenFile>,
     pub(crate) memories: Table<Memory>,
+    pub(crate) write_rings: Arc<WriteRings>,
 }
 
 impl Tables {
