@@ -130,6 +130,9 @@ pub(crate) enum Noun {
     /// Backups of the namespace: create, verify, restore.
     #[command(subcommand)]
     Backup(BackupVerb),
+    /// The store of the namespace: move it to FoundationDB or back.
+    #[command(subcommand)]
+    Namespace(backup::namespace::NamespaceVerb),
     /// The network between this machine and a server: check whether RDMA works, and measure the
     /// speed.
     #[command(subcommand)]
@@ -177,6 +180,7 @@ pub(crate) async fn run(env: &Env, args: &AdminArgs) -> anyhow::Result<()> {
         Noun::File(verb) => file::run(env, file, verb, json).await,
         Noun::Dataset(verb) => dataset::run(env, file, verb, json).await,
         Noun::Backup(verb) => backup::run(env, file, verb, json).await,
+        Noun::Namespace(verb) => backup::namespace::run(verb, json),
         Noun::Net(verb) => net::run(env, file, verb, json).await,
         Noun::Trace(trace) => trace::run(env, file, trace, json).await,
     }

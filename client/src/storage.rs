@@ -16,6 +16,7 @@ mod hedge;
 mod layers;
 mod query;
 mod read;
+mod removal;
 mod target_choice;
 #[cfg(test)]
 mod tests;

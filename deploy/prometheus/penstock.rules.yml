@@ -83,6 +83,30 @@ groups:
         annotations:
           summary: A directory has used 90 % of its quota.
           remedy: Run `penstock status`.
+      - alert: PenstockMemoryLow
+        expr: max without (instance) (penstock_cluster_check{check="memory-low"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A storage node has little memory left for the records of chunks.
+          remedy: Run `penstock status`.
+      - alert: PenstockMemoryFull
+        expr: max without (instance) (penstock_cluster_check{check="memory-full"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A storage node refuses new chunks, because it has no memory left for their records.
+          remedy: Run `penstock status`.
+      - alert: PenstockScrubLate
+        expr: max without (instance) (penstock_cluster_check{check="scrub-late"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A disk has not been verified in time.
+          remedy: Run `penstock status`.
       - alert: PenstockWorkFailing
         expr: max without (instance) (penstock_cluster_check{check="work-failing"}) > 0
         for: 15m

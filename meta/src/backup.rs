@@ -15,6 +15,7 @@ pub mod create;
 pub mod held;
 pub mod holes;
 pub mod inspect;
+pub mod large_map;
 pub mod losses;
 pub mod manifest;
 pub mod paths;
@@ -174,7 +175,7 @@ impl Progress {
     }
 
     /// Adds to the progress. Fails if the work was interrupted.
-    fn add(&self, records: usize, bytes: usize) -> Result<(), BackupError> {
+    pub(crate) fn add(&self, records: usize, bytes: usize) -> Result<(), BackupError> {
         self.0.records.fetch_add(records as u64, Ordering::Relaxed);
         self.0.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.0.stop.load(Ordering::Relaxed) {
@@ -186,7 +187,7 @@ impl Progress {
 }
 
 /// Syncs the entries of a directory to stable storage.
-fn sync_dir(path: &Path) -> Result<(), BackupError> {
+pub(crate) fn sync_dir(path: &Path) -> Result<(), BackupError> {
     let synced = std::fs::File::open(path).and_then(|dir| dir.sync_all());
     synced.map_err(BackupError::io("sync", path))
 }

@@ -79,7 +79,7 @@ pub struct MetaConfig {
     /// lost its name, and the data of snapshots is measured this often.
     pub cleanup_delay_s: u64,
     /// Files with fewer bytes keep their replicas in a fileset with a coded table. Each shard takes
-    /// at least 64 KiB on its disk.
+    /// at least 4 KiB on its disk.
     pub coded_bytes_min: u64,
     /// For how many seconds after the start of a backup, merges and erasure coding keep the old
     /// form of the data that it needs.

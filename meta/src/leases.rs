@@ -468,9 +468,8 @@ impl LeaseServer {
     /// Waits until each client has confirmed its notices, or its term is over.
     async fn until_confirmed(&self, notified: &mut Notified) {
         while !notified.is_empty() {
-            let confirmed = self.confirmed.notified();
-            let until = self.table.lock().still_waits(notified, self.env.now());
-            if let Some(until) = until {
+            let next = self.table.lock().still_waits(notified, self.env.now());
+            if let Some((until, confirmed)) = next {
                 // After this time, the client uses nothing that it knew.
                 let _confirmed = self.env.timeout_at(until, confirmed).await.is_ok();
             }

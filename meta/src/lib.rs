@@ -27,6 +27,7 @@ pub mod ops;
 pub mod service;
 
 mod metrics;
+pub mod offline;
 pub mod on_chains;
 pub mod remote;
 pub mod server;

@@ -53,9 +53,13 @@ pub(crate) fn garbage_backlog(entries: usize) {
     gauge!(GARBAGE_ENTRIES).set(f64::from(entries));
 }
 
-/// Counts a finished entry of the garbage queue, and the chunks that were removed for it.
-pub(crate) fn garbage_done(chunks: u64) {
+/// Counts a finished entry of the garbage queue.
+pub(crate) fn garbage_done() {
     counter!(GARBAGE_DONE).increment(1);
+}
+
+/// Counts chunks that the collector has removed.
+pub(crate) fn garbage_chunks(chunks: u64) {
     counter!(GARBAGE_CHUNKS).increment(chunks);
 }
 

@@ -13,6 +13,7 @@ pub mod caches;
 pub(crate) mod files;
 mod following;
 mod frames;
+pub(crate) mod moves;
 mod serving;
 
 use std::{sync::Arc, time::Duration};

@@ -9,6 +9,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use client::{StorageClient, StorageOptions};
 use common::{
     data_dir::DataDir, env::Env, http::Readiness, logging::LogFormat, shutdown::Shutdown,
+    worker::Worker as _,
 };
 use discovery::{MgmtdClient, RoutingCache, follow_principals};
 use futures::future::BoxFuture;
@@ -16,6 +17,7 @@ use kv::{
     Kv,
     embedded::{EmbeddedKv, SyncPolicy},
     logged::LoggedKv,
+    remote::{Database, RemoteKv},
 };
 use net::{Endpoint, protection::Afterwards};
 use role::{
@@ -55,6 +57,7 @@ use crate::{
     rules::chain_picker::ChainPicker,
     service::{self, Namespace, duty, inode_ids::IdRecorder},
     startup::{
+        fence::{CountRaiser, Fence},
         settling::{self, Permit, Settled, Settling},
         store_check::{Measured, StoreCheck},
     },
@@ -84,14 +87,29 @@ pub enum ServeError {
 pub enum Store {
     /// In this store.
     Direct(Arc<dyn Kv>),
+    /// In FoundationDB.
+    Fenced(Fence),
     /// On the chains, with these caches.
     Chains(Arc<dyn Caches>),
 }
 
 impl Store {
+    /// A store in FoundationDB.
+    pub fn remote(env: &Env, database: Arc<dyn Database>) -> Self {
+        Self::Fenced(Fence::new(env, database))
+    }
+
+    fn raiser(&self, links: &Links) -> Option<CountRaiser> {
+        match self {
+            Self::Fenced(fence) => Some(CountRaiser(fence.clone(), links.mgmtd.clone())),
+            _ => None,
+        }
+    }
+
     fn open(self, env: &Env) -> (Arc<dyn Kv>, Option<Local>) {
         match self {
             Self::Direct(kv) => (kv, None),
+            Self::Fenced(fence) => (RemoteKv::new(env, Arc::new(fence)), None),
             Self::Chains(caches) => {
                 let kv = LoggedKv::new(env);
                 (kv.clone(), Some(Local { caches, kv }))
@@ -104,6 +122,7 @@ impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Direct(kv) => kv.fmt(f),
+            Self::Fenced(fence) => fence.fmt(f),
             Self::Chains(_) => f.write_str("Chains"),
         }
     }
@@ -187,7 +206,7 @@ impl Role for MetaConfig {
 pub fn serve_remote(
     config: MetaConfig,
     env: Env,
-    kv: Arc<dyn Kv>,
+    store: Store,
     close: BoxFuture<'static, ()>,
     shutdown: Shutdown,
 ) -> BoxFuture<'static, Result<Running, ServeError>> {
@@ -197,15 +216,7 @@ pub fn serve_remote(
             close.await;
             drop(data);
         });
-        serve_opened(
-            &config,
-            &env,
-            Store::Direct(kv),
-            directory,
-            close,
-            &shutdown,
-        )
-        .await
+        serve_opened(&config, &env, store, directory, close, &shutdown).await
     })
 }
 
@@ -238,6 +249,32 @@ async fn open_data(config: &MetaConfig, env: &Env) -> Result<(DataDir, Directory
         Directory::with_data(data.path(), data.lock_id())?
     };
     Ok((data, directory))
+}
+
+/// Locks the directory of a stopped server, and connects with its key until shutdown.
+pub(crate) async fn connect_stopped(
+    config: &MetaConfig,
+    env: &Env,
+    shutdown: &Shutdown,
+) -> Result<(DataDir, Files), ServeError> {
+    let (data, keys) = (
+        open_data(config, env).await?.0,
+        KeyStore::new(&config.key, &config.data),
+    );
+    let links = Links::new(
+        config,
+        env,
+        role::fast_endpoint(env, Some(keys.protection(Afterwards::Encrypted)?)),
+        &keys,
+    )?;
+    drop(links.routing.start(shutdown.signal()));
+    drop(follow_principals(
+        env,
+        &links.endpoint,
+        &links.mgmtd,
+        shutdown.signal(),
+    ));
+    Ok((data, links.files(config)))
 }
 
 async fn serve_opened(
@@ -275,6 +312,7 @@ struct Started {
     starting: Starting,
     namespace: Arc<Namespace>,
     log: Option<LogHandle>,
+    raiser: Option<CountRaiser>,
 }
 
 impl Started {
@@ -283,10 +321,19 @@ impl Started {
             starting,
             namespace,
             log,
+            raiser,
         } = self;
         starting.run(close).on_leave(move || {
             Box::pin(async move {
+                let has_served = namespace.leases.process().is_some();
                 namespace.leave().await;
+                if let Some(mut raiser) = raiser.filter(|_| has_served) {
+                    let _is_raised = namespace
+                        .env
+                        .timeout(Duration::from_secs(1), raiser.step())
+                        .await
+                        .is_ok();
+                }
                 if let Some(log) = log {
                     log.leave(&namespace.env).await;
                 }
@@ -328,6 +375,21 @@ impl Links {
             storage,
             id,
         })
+    }
+
+    fn follow(&self, keys: KeyStore, starting: &mut Starting) {
+        let (
+            Self {
+                env,
+                endpoint,
+                mgmtd,
+                ..
+            },
+            end,
+        ) = (self, starting.shutdown().signal());
+        starting.add(self.routing.start(end.clone()));
+        starting.add(follow_principals(env, endpoint, mgmtd, end.clone()));
+        starting.add(keys.keep(env, endpoint, mgmtd, end));
     }
 
     fn namespace(&self, config: &MetaConfig, kv: Arc<dyn Kv>) -> Arc<Namespace> {
@@ -407,13 +469,11 @@ async fn start(
     readiness.not_ready("mgmtd", "the manager has not answered yet");
     let keys = KeyStore::new(&config.key, &config.data);
     let links = Links::new(config, env, endpoint, &keys)?;
-    let (kv, local) = store.open(env);
+    let (raiser, (kv, local)) = (store.raiser(&links), store.open(env));
     let namespace = links.namespace(config, kv.clone());
     if local.is_none() {
-        links
-            .prepare(config, &namespace, &kv)
-            .await
-            .map_err(ServeError::Store)?;
+        let prepared = links.prepare(config, &namespace, &kv);
+        prepared.await.map_err(ServeError::Store)?;
     }
     let (verdict, settled) = Settled::new();
     let refuse = settling::refusing(&verdict, &readiness);
@@ -448,11 +508,12 @@ async fn start(
     } else {
         let (kv, location) = (kv.clone(), location.clone());
         let settling = Settling::new(env, kv, location, mgmtd, routing, &readiness, permit);
-        starting.start(settling);
+        starting.start(settling.with(raiser.clone().map(|it| it.0)));
     }
-    starting.add(routing.start(shutdown.signal()));
-    starting.add(follow_principals(env, endpoint, mgmtd, shutdown.signal()));
-    starting.add(keys.keep(env, endpoint, mgmtd, shutdown.signal()));
+    links.follow(keys, &mut starting);
+    if let Some(raiser) = raiser.clone() {
+        starting.start(settled.as_member(raiser));
+    }
     let check = StoreCheck {
         namespace: namespace.clone(),
         location,
@@ -470,6 +531,7 @@ async fn start(
         starting,
         namespace,
         log,
+        raiser,
     })
 }
 

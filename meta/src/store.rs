@@ -64,7 +64,10 @@ pub fn queues() -> Vec<KeyRange> {
         work::PREFIX,
         filesets::slots::FREE.prefix,
     ];
-    prefixes.map(|prefix| KeyRange::prefix(&prefix)).into()
+    let ranges = prefixes.iter().map(|prefix| KeyRange::prefix(prefix));
+    ranges
+        .chain((0..garbage::SHARDS).map(garbage::range))
+        .collect()
 }
 
 /// The number of inodes whose records are neighbours: files that are created together are often

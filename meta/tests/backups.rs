@@ -144,7 +144,7 @@ async fn a_backup_has_every_record_of_one_version_and_restores_it() {
     let backup = dir.path().join("backup");
     let made = back_up(&world, &backup).await.unwrap();
     assert_eq!(made.checked.problems.described, [""; 0]);
-    assert_eq!(made.checked.inodes.len(), 201);
+    assert_eq!(made.checked.inodes.count(), 201);
     assert_ne!(scan(&*world.kv, b"").await.len(), before.len());
     let data = dir.path().join("data");
     let restored = restore_backup(&world, &backup, &data, &Progress::default()).await;

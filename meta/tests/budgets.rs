@@ -158,7 +158,13 @@ async fn serve_from_cache(env: Env, config: MetaConfig, dir: PathBuf) -> meta::R
     };
     let shutdown = Shutdown::new();
     let kv = EmbeddedKv::open(&env, &dir, settings, shutdown.signal()).unwrap();
-    let served = meta::serve_remote(config, env, kv, Box::pin(async {}), shutdown);
+    let served = meta::serve_remote(
+        config,
+        env,
+        meta::server::Store::Direct(kv),
+        Box::pin(async {}),
+        shutdown,
+    );
     served.await.unwrap()
 }
 

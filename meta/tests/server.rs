@@ -25,7 +25,8 @@ use types::{
         },
         mgmtd::{
             ClaimNode, DiskSpace, GetSpace, Heartbeat, HeartbeatReply, ListClientSessions,
-            RecordNamespace, RoutingNews, SendHeartbeat, SpaceReply, TakeVersion, WatchRouting,
+            RaiseStoreCount, RecordNamespace, RoutingNews, SendHeartbeat, SpaceReply, TakeVersion,
+            WatchRouting,
         },
     },
     status::{Status, StatusCode},
@@ -142,6 +143,7 @@ fn manager(env: &Env, heartbeats: Arc<Mutex<Vec<Heartbeat>>>, recorded: Recorded
                 delete: Vec::new(),
             }))
         })
+        .on::<RaiseStoreCount, _>(|(), _, _| std::future::ready(Ok(0)))
         .on::<RecordNamespace, _>(move |(), namespace, _| {
             let before = records.lock().replace(namespace);
             assert!(before.is_none_or(|before| before == namespace));

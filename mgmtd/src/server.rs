@@ -65,7 +65,7 @@ pub enum ServeError {
 impl Role for MgmtdConfig {
     const NAME: &'static str = "mgmtd";
     const DESCRIPTION: &'static str = "the manager";
-    const FORMAT: u32 = 5;
+    const FORMAT: u32 = 6;
     const LIVE_KEYS: &'static [&'static str] = &["jobs."];
     const START_KEYS: &'static [&'static str] = &[];
     type Error = ServeError;

@@ -3,6 +3,7 @@
 pub(crate) mod deletion;
 pub(crate) mod disk_watch;
 pub(crate) mod follow_maps;
+pub(crate) mod forget;
 pub(crate) mod heartbeat;
 pub(crate) mod leaving;
 pub(crate) mod lifecycle;

@@ -41,6 +41,16 @@ pub struct StorageConfig {
     pub capacity_bytes: u64,
     /// Bytes of each disk's file system that chunks never take.
     pub reserve_bytes: u64,
+    /// The memory that the node plans with; 0: that of the machine, or the limit of its cgroup.
+    /// Three quarters are for the records of chunks and their cache, in equal parts for each disk.
+    pub memory_bytes: u64,
+    /// Percent of that memory for the checksums of chunks in use, 1 to 70.
+    pub chunk_cache_percent: u32,
+    /// The least space that a new chunk takes, for SSDs that write in larger units than 4 KiB.
+    pub slot_bytes_min: u32,
+    /// Seconds for which the records of a removed file stay. With less than 60, the first writes of
+    /// new files can need a question to a metadata server.
+    pub forget_seconds: u32,
     /// "uring" (io_uring, falls back to direct) or "direct" (threads).
     pub device: DeviceKind,
     /// Each chunk is read and verified within this many days, and repaired if needed; 0: never.
@@ -83,6 +93,10 @@ impl Default for StorageConfig {
             reserve_bytes: engine.reserve_bytes,
             device: engine.device,
             scrub_days: 14,
+            memory_bytes: 0,
+            chunk_cache_percent: 25,
+            slot_bytes_min: engine.slot_bytes_min,
+            forget_seconds: 60,
             resync_parallel: 8,
             resync_percent: 50,
             resync_bytes_per_second: 0,
@@ -129,7 +143,16 @@ impl StorageConfig {
 
     /// The settings of each disk's engine.
     pub(crate) fn engine(&self) -> EngineConfig {
+        let memory = match self.memory_bytes {
+            0 => common::config::memory::memory_bytes(),
+            bytes => bytes,
+        };
+        let share =
+            |percent: u32| memory / 100 / self.disk_dirs().len() as u64 * u64::from(percent);
         EngineConfig {
+            sums_cache_bytes: share(self.chunk_cache_percent),
+            record_bytes: share(75_u32.saturating_sub(self.chunk_cache_percent)),
+            slot_bytes_min: self.slot_bytes_min,
             capacity_bytes: self.capacity_bytes,
             reserve_bytes: self.reserve_bytes,
             device: self.device,

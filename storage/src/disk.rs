@@ -9,7 +9,7 @@ pub(crate) mod open;
 
 use std::{
     path::PathBuf,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -77,6 +77,8 @@ pub(crate) struct Disk {
     claimed: AtomicU64,
     /// In how many reports in a row it had no space.
     refusals: AtomicU64,
+    /// No scrub has read all of it for twice the configured time.
+    pub(crate) is_scrub_late: AtomicBool,
 }
 
 /// The space that a running update can take. It is counted until this is dropped.
@@ -131,6 +133,7 @@ impl Disk {
             queue: FairQueue::new(Duration::from_millis(10), 4),
             claimed: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
+            is_scrub_late: AtomicBool::new(false),
         }
     }
 
@@ -242,7 +245,13 @@ impl Disk {
             read: rate(&self.reads.bytes),
             written: rate(&self.writes.bytes),
         };
+        crate::metrics::records(self.index, self.engine.as_ref().map_or(0, Engine::records));
         let details = DiskDetails {
+            memory_percent: self
+                .engine
+                .as_ref()
+                .map_or(0, |it| it.space().memory_percent),
+            is_scrub_late: self.is_scrub_late.load(Ordering::Relaxed),
             disk: self.index,
             path: self.dir.display().to_string(),
             reads: rate(&self.reads.operations),

@@ -17,6 +17,13 @@ const VERSION_QUERIES: &str = "penstock_storage_version_queries_total";
 const FORWARD_FAILURES: &str = "penstock_storage_forward_failures_total";
 /// Pending versions of earlier attempts that were finished.
 const SETTLED: &str = "penstock_storage_settled_total";
+
+/// The records of chunks, including removed ones that are not forgotten yet, by disk.
+const RECORDS: &str = "penstock_storage_records";
+/// Records of removed chunks that were dropped.
+const FORGOTTEN: &str = "penstock_storage_forgotten_records_total";
+/// Questions to a metadata server whether files still exist.
+const FILE_QUERIES: &str = "penstock_storage_file_queries_total";
 /// Versions of which two replicas have made different content.
 const DIVERGENCES: &str = "penstock_storage_divergences_total";
 /// Chunks whose bytes did not match their checksum.
@@ -85,6 +92,18 @@ pub(crate) fn forward_failed(code: StatusCode) {
 /// A pending version of an earlier attempt was finished.
 pub(crate) fn settled() {
     metrics::counter!(SETTLED).increment(1);
+}
+
+pub(crate) fn records(disk: DiskIndex, count: u64) {
+    metrics::gauge!(RECORDS, "disk" => disk.to_string()).set(count as f64);
+}
+
+pub(crate) fn forgotten(records: usize) {
+    metrics::counter!(FORGOTTEN).increment(records as u64);
+}
+
+pub(crate) fn asked_for_files() {
+    metrics::counter!(FILE_QUERIES).increment(1);
 }
 
 /// Two replicas made different content of one version.

@@ -5,7 +5,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -20,9 +20,9 @@ use discovery::RoutingCache;
 use net::Endpoint;
 use tokio::sync::{Notify, mpsc, watch};
 use types::{
-    chunk::ChunkId,
+    chunk::{ChunkId, UpdateTag},
     envelope::RequestFields,
-    id::{ChainId, ClientId, DiskIndex, NodeId, RequestId, TargetId},
+    id::{ChainId, ChannelId, ChannelSeq, ClientId, DiskIndex, NodeId, RequestId, TargetId},
     rpc::{Caller, mgmtd::StepDown},
     status::{Detail, Status, StatusCode},
     target::{LocalState, PublicState},
@@ -70,6 +70,8 @@ pub(crate) struct Parts {
     pub(crate) routing: RoutingCache,
     pub(crate) polling: Polling,
     pub(crate) scrub_interval: Option<Duration>,
+    /// How long the records of a removed file stay.
+    pub(crate) forget_after: Duration,
 }
 
 /// A running storage node, as its handlers and workers see it.
@@ -83,6 +85,10 @@ pub(crate) struct Node {
     pub(crate) polling: Polling,
     /// `None` without scrubs.
     pub(crate) scrub_interval: Option<Duration>,
+    /// How long the records of a removed file stay.
+    pub(crate) forget_after: Duration,
+    /// Which of the metadata servers is asked first, modulo their number.
+    pub(crate) meta_server: AtomicUsize,
     pub(crate) map_file: MapFile,
     disks: RwLock<Arc<[Arc<Disk>]>>,
     pub(crate) lease: NodeLease,
@@ -175,6 +181,8 @@ impl Node {
             routing: parts.routing,
             polling: parts.polling,
             scrub_interval: parts.scrub_interval,
+            forget_after: parts.forget_after,
+            meta_server: AtomicUsize::new(parts.id.0 as usize),
             map_file: MapFile::default(),
             disks: RwLock::default(),
             lease: NodeLease::default(),
@@ -204,6 +212,15 @@ impl Node {
             identity: Identity::root(),
             grant: None,
             fields: RequestFields::default(),
+        }
+    }
+
+    /// Stands for no tag. No client has it, and no replica stores it.
+    pub(crate) fn untagged(&self) -> UpdateTag {
+        UpdateTag {
+            client: self.client,
+            channel: ChannelId(0),
+            seq: ChannelSeq(0),
         }
     }
 

@@ -16,6 +16,7 @@
 pub(crate) mod dedup;
 pub(crate) mod follow;
 pub(crate) mod forward;
+pub(crate) mod horizon;
 pub(crate) mod read;
 pub(crate) mod role;
 pub(crate) mod sync;

@@ -72,6 +72,10 @@ impl Role for StorageConfig {
         "reserve_bytes",
         "device",
         "scrub_days",
+        "forget_seconds",
+        "memory_bytes",
+        "chunk_cache_percent",
+        "slot_bytes_min",
         "resync_parallel",
         "buffer_bytes",
     ];
@@ -214,6 +218,7 @@ impl Diskless {
             routing: routing.clone(),
             polling: common::env::Polling::new(env, config.poll_us),
             scrub_interval: config.scrub_interval(),
+            forget_after: std::time::Duration::from_secs(config.forget_seconds.into()),
         }));
         // For requests that arrive before the background tasks have reported anything.
         let no_lease = "no lease yet: the manager has not answered";
@@ -372,6 +377,9 @@ fn check(config: &StorageConfig) -> Result<(), StartError> {
     for (key, value, max) in [
         ("resync_parallel", config.resync_parallel, 256),
         ("resync_percent", config.resync_percent, 100),
+        ("forget_seconds", config.forget_seconds, 86_400),
+        ("chunk_cache_percent", config.chunk_cache_percent, 70),
+        ("slot_bytes_min", config.slot_bytes_min, 1 << 20),
     ] {
         if !(1..=max).contains(&value) {
             return wrong(format!("`{key}` is {value}; it must be from 1 to {max}"));

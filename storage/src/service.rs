@@ -15,7 +15,7 @@ use types::{
             AdoptChannels, BATCH_LENGTH_MAX, CheckChunks, ConfirmVersions, FinishSync, ForwardAll,
             ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate, GetDigest, GetDiskUse,
             ListChannels, ListChunks, ListFiles, ListShards, ListTargets, MeasureFiles,
-            QueryChunks, QueryLastChunk, ReadChunks, ReadDone, ReportNow, SealLayers,
+            QueryChunks, QueryLastChunk, ReadChunks, ReadDone, RemoveFiles, ReportNow, SealLayers,
             SettleUpdates, UpdateChunks, UpdateItem, UpdateReply, UpdateRequest,
         },
     },
@@ -28,10 +28,10 @@ use crate::{
     background::resync,
     node::Node,
     serve::{
-        confirm, file_chunks,
+        confirm, file_chunks, gone,
         neighbours::{self, Sender},
         parts::{self, Manner, part},
-        seal, serve_forwarded, serve_read, serve_write,
+        removal, seal, serve_forwarded, serve_read, serve_write,
     },
 };
 
@@ -80,6 +80,9 @@ fn layer_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
             let (chain, version) = (request.chain, request.chain_version);
             neighbours::check(&node, &incoming, chain, version, Sender::Member).await?;
             file_chunks::list_shards(&node, &request, incoming.deadline).await
+        })
+        .on::<RemoveFiles, _>(async |node, files, incoming| {
+            removal::remove(&node, files, incoming.deadline).await
         })
         .on::<SettleUpdates, _>(async |node, (), incoming| {
             file_chunks::settle_updates(&node, incoming.deadline).await
@@ -150,10 +153,12 @@ async fn update_chunks(
         {
             // A client gets no capability for a sealed layer, but has to learn whether its update
             // has run. Such a layer refuses this one.
-            let marker = node
-                .target_of(item.chain)
-                .and_then(|target| target.marker(layer));
-            marker.ok().flatten().ok_or(refusal)?;
+            let Ok(target) = node.target_of(item.chain) else {
+                return Err(refusal);
+            };
+            gone::marker(node, &target, item.chunk)
+                .await?
+                .ok_or(refusal)?;
             (item.update, item.payload) = (Update::Truncate { length: 0 }, None);
         }
         let payload = pull(incoming, item.payload).await?;

@@ -6,6 +6,7 @@
 //! `finish_sync` and `take_out` change the view.
 
 pub(crate) mod changes;
+mod forgotten;
 pub(crate) mod local_state;
 pub(crate) mod progress;
 pub(crate) mod unconfirmed;
@@ -26,7 +27,7 @@ use common::{
     trace::{self, Subject},
 };
 use engine::ChunkKey;
-use tokio::sync::{RwLock, RwLockReadGuard, watch};
+use tokio::sync::{Notify, RwLock, RwLockReadGuard, watch};
 use types::{
     chain::Chain,
     chunk::{ChunkId, ContentDigest},
@@ -84,6 +85,9 @@ pub(crate) struct Target {
     /// before continues afterwards.
     pub(crate) open_lock: RwLock<()>,
     pub(crate) unconfirmed: Unconfirmed,
+    pub(crate) forgotten: Mutex<forgotten::Forgotten>,
+    /// Notified when its queue has got a first entry.
+    pub(crate) has_removed: Notify,
     /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the
     /// view says Online.
     pub(crate) version_sum: AtomicU64,
@@ -128,6 +132,8 @@ impl Target {
             locks: ChunkLocks::default(),
             open_lock: RwLock::new(()),
             unconfirmed: Unconfirmed::default(),
+            forgotten: Mutex::default(),
+            has_removed: Notify::new(),
             version_sum: AtomicU64::new(0),
             is_offered: AtomicBool::new(false),
             digest: Mutex::default(),

@@ -5,6 +5,7 @@ mod batches;
 mod cluster;
 mod damage;
 mod failure;
+mod forgetting;
 mod hostile;
 mod membership;
 mod reading;

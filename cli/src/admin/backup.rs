@@ -1,6 +1,7 @@
 //! `penstock admin backup`: creates, verifies and restores backups of the namespace.
 
 mod directory;
+pub(super) mod namespace;
 
 use std::{
     io::{IsTerminal as _, Write as _},
@@ -17,6 +18,7 @@ use meta::{
         inspect::{self, Inspected},
         restore,
     },
+    offline::Job,
     on_chains::caches,
     remote::chunks::Chunks,
 };
@@ -44,13 +46,20 @@ DIR must not exist. It appears only when the backup is complete and on stable st
 is named DIR.partial. An interrupted backup leaves no files. The backup does not contain the content
 of files, which the replicas of each chain protect.
 
-If the namespace is stored in FoundationDB, use fdbbackup instead.
+If the namespace is stored in FoundationDB, use fdbbackup,
+or --from-fdb for a copy that no server uses.
 
 Example:
   penstock admin backup create /backup/$(date +%F-%H%M)")]
     Create {
         /// The directory to create.
         dir: PathBuf,
+        /// Read FoundationDB with the configuration in this directory of a stopped metadata server.
+        #[arg(long, value_name = "SERVER")]
+        from_fdb: Option<PathBuf>,
+        /// Read the keys with this prefix, which must not change meanwhile [default: `fdb_prefix`]
+        #[arg(long, requires = "from_fdb")]
+        prefix: Option<String>,
     },
     /// Verify that a backup is complete and undamaged, and show its content and age.
     #[command(after_help = "\
@@ -65,13 +74,16 @@ Example:
     },
     /// Create the directory of a metadata server from a backup.
     Restore(RestoreArgs),
-    /// Replace the namespace on the chains by that in the data directory of a metadata server.
+    /// Continue with a restored namespace, on the chains or in FoundationDB.
     #[command(after_help = "\
 Use this after `backup restore`, or when the chain of the namespace's log has lost data. All changes
 that DATA lacks are lost. Stop all metadata servers and mounts, run this on the machine of DATA, and
 start that server first. It writes its store to the chains, and the other servers load it from there.
 The managers and storage nodes must run. If any server writes to the log after this command, nothing
 is replaced, and you have to repeat it.
+
+With `kv = \"fdb\"`, run it after each fdbrestore: it adapts the older namespace to the chunks. After
+`backup restore`, it fills an empty prefix. It can be interrupted and repeated.
 
 Example:
   penstock admin backup continue /var/lib/penstock/meta")]
@@ -89,7 +101,8 @@ server. All metadata servers and mounts must be stopped; managers and storage no
 If DIR is missing or empty, it gets the data, a configuration, and a new key for the id of the lost
 server. Its old key stops working. If DIR still has its config.toml, only its `data` must be missing.
 
-If the namespace is stored on the chains, run `penstock admin backup continue DIR` next. Then start
+If the namespace is on the chains or in FoundationDB,
+run `penstock admin backup continue DIR` next. Then start
 the server, and mount the file system again. \"Restoring\" in docs/operate/backups.md explains which
 changes are lost.
 
@@ -147,7 +160,23 @@ pub(super) async fn run(
     json: bool,
 ) -> anyhow::Result<()> {
     match verb {
-        BackupVerb::Create { dir } => {
+        BackupVerb::Create {
+            dir,
+            from_fdb: Some(server),
+            prefix,
+        } => {
+            let mut config = namespace::config_of(server)?;
+            config.fdb_prefix = prefix.clone().unwrap_or(config.fdb_prefix);
+            namespace::run_job(config, Job::Backup(dir.clone()))?;
+            show(
+                env,
+                dir,
+                &inspect::inspect(dir, &Progress::default())?,
+                json,
+            )
+        }
+
+        BackupVerb::Create { dir, .. } => {
             let (client, end) = cluster::connect(env, &cluster::file(args)?).await?;
             let progress = Progress::default();
             let work = create::create(env, &client, &client.storage, dir, &progress);
@@ -169,16 +198,7 @@ pub(super) async fn run(
             }
         }
         BackupVerb::Continue { data } => {
-            choose_store(
-                env,
-                args,
-                &crate::join::setting(data, "data").unwrap_or_else(|| data.clone()),
-            )
-            .await?;
-            let said = format!(
-                "at its next start, the metadata server of {} replaces the namespace on the chains, unless another one runs until then",
-                data.display()
-            );
+            let said = continue_from(env, args, data).await?;
             if json {
                 out::say(&serde_json::json!({ "data": data }).to_string())
             } else {
@@ -188,6 +208,33 @@ pub(super) async fn run(
         }
         BackupVerb::Restore(restore) => restore_backup(env, args, restore, json).await,
     }
+}
+
+/// Returns what happens next.
+async fn continue_from(env: &Env, args: &ClusterArgs, dir: &Path) -> anyhow::Result<String> {
+    if let Some(config) = on_foundationdb(dir) {
+        namespace::run_job(config, Job::Continue)?;
+        return Ok(
+            "the namespace in FoundationDB fits the chunks now; start the metadata servers"
+                .to_owned(),
+        );
+    }
+    choose_store(
+        env,
+        args,
+        &crate::join::setting(dir, "data").unwrap_or_else(|| dir.to_owned()),
+    )
+    .await?;
+    Ok(format!(
+        "at its next start, the metadata server of {} replaces the namespace on the chains, unless another one runs until then",
+        dir.display()
+    ))
+}
+
+fn on_foundationdb(dir: &Path) -> Option<meta::MetaConfig> {
+    namespace::config_of(dir)
+        .ok()
+        .filter(|it| it.kv == meta::config::KvKind::Fdb)
 }
 
 /// Notes where the log ends now, so that the store never replaces later changes.
@@ -259,10 +306,13 @@ async fn restore_backup(
     } else {
         format!("run `penstock meta --data {to}`")
     };
-    out::say(&match map.stored {
-        Some(_) => format!("now run `penstock admin backup continue {to}`, and then {start}"),
-        None => format!("now {start}"),
-    });
+    out::say(
+        &if map.stored.is_some() || on_foundationdb(&args.to).is_some() {
+            format!("now run `penstock admin backup continue {to}`, and then {start}")
+        } else {
+            format!("now {start}")
+        },
+    );
     Ok(())
 }
 
@@ -309,7 +359,7 @@ async fn with_progress<T>(
 fn answer<'a>(env: &Env, dir: &'a Path, found: &Inspected) -> Answer<'a> {
     let (manifest, checked) = (&found.manifest, &found.checked);
     let count = |is: fn(FileKind) -> bool| {
-        let kinds = checked.inodes.iter().map(|known| known.kind());
+        let kinds = checked.inodes.values().map(|known| known.kind());
         kinds.filter(|kind| is(*kind)).count() as u64
     };
     let files = count(|kind| kind == FileKind::File);
@@ -321,7 +371,7 @@ fn answer<'a>(env: &Env, dir: &'a Path, found: &Inspected) -> Answer<'a> {
         age_seconds: env.wall().0.saturating_sub(manifest.taken_ns) / 1_000_000_000,
         files,
         directories,
-        others: checked.inodes.len() as u64 - files - directories,
+        others: checked.inodes.count() - files - directories,
         records: sums().map(|sum| sum.records).sum(),
         bytes: sums().map(|sum| sum.bytes).sum(),
         holes_known: found.holes.is_some(),

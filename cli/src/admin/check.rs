@@ -40,7 +40,7 @@ use crate::{
 Without --repair, this changes nothing. It checks the invariants and counters of the namespace, compares
 each file with its chunks, and compares the version, length and checksum of each chunk among its serving
 replicas. It also finds chunks that belong to no file, and targets that the map lacks. Files that are open
-for writing are not compared with their chunks. It needs about 200 bytes of memory for each file.
+for writing are not compared with their chunks. Large tables go to temporary files in $TMPDIR or /var/tmp.
 
 Examples:
   penstock admin check
@@ -50,8 +50,8 @@ Examples:
 
 Exit codes: 0 nothing was found; 1 there are findings, or a chain did not answer; 2 wrong usage.")]
 pub(crate) struct CheckArgs {
-    /// Report only what is below this path, which starts at the root of the file system. All
-    /// records are read anyway.
+    /// Check only the files below this path, which starts at the root of the file system. The
+    /// namespace is read completely anyway.
     path: Option<String>,
     /// Also read all data on all replicas, and verify its checksums. The nodes repair damaged
     /// chunks from other replicas.
@@ -255,9 +255,7 @@ pub(super) async fn remove_orphans(
             let indices = index.map_or(0..=u32::MAX, |index| index..=index);
             let done = match problem.kind {
                 // It may be a sealed layer.
-                Kind::Orphan => {
-                    meta::remote::chunks::remove_on(&client.storage, *chain, inode).await
-                }
+                Kind::Orphan => client.storage.remove_file(*chain, inode).await,
                 _ => {
                     client
                         .storage

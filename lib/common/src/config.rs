@@ -4,6 +4,8 @@
 //! A configuration is a serde struct with `#[serde(default, deny_unknown_fields)]` that implements
 //! `Config`. The comments of its fields are what users read.
 
+pub mod memory;
+
 use std::{
     fmt::Write as _,
     io,

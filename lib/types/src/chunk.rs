@@ -14,6 +14,9 @@ use crate::{
 /// existing chunks.
 pub const NEW_CHUNK_PERCENT: u64 = 98;
 
+/// New chunks are refused when this percentage of the memory for records is in use (protocol GW6).
+pub const MEMORY_PERCENT_MAX: u64 = 90;
+
 /// The id of a chunk. The order of ids keeps the chunks of a file together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkId {
@@ -26,6 +29,18 @@ pub struct ChunkId {
 impl ChunkId {
     /// The length of the encoded form.
     pub const ENCODED_LENGTH: usize = 12;
+
+    /// The chunk that says which removed files a chain has forgotten. No file has its inode
+    /// (protocol GW1).
+    pub const HORIZON: Self = Self {
+        inode: InodeId(0),
+        index: 0,
+    };
+
+    /// Whether files cannot be removed without writing this chunk, so that it may use reserves.
+    pub fn is_needed_to_remove(self) -> bool {
+        self == Self::HORIZON || crate::stored_namespace::is_log(self.inode)
+    }
 
     /// The record that says on each chain whether a layer is sealed. No file has this chunk
     /// (protocol LY4).

@@ -167,6 +167,12 @@ kinds! {
     DiskStalled = "disk-stalled", Warning;
     /// The machine of a server has sent more than 1 % of its TCP segments again in the last 30 s.
     PacketLoss = "packet-loss", Note;
+    /// The records of chunks take 70 % of the memory that a storage node has for them.
+    MemoryLow = "memory-low", Warning;
+    /// A storage node refuses new chunks, because it has no memory for their records.
+    MemoryFull = "memory-full", Error;
+    /// No scrub has read all of a disk for twice `scrub_days`.
+    ScrubLate = "scrub-late", Warning;
 }
 
 impl Kind {

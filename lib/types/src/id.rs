@@ -128,6 +128,15 @@ impl InodeId {
     /// floating-point numbers, which JSON uses.
     pub const CACHED: u64 = 1 << 52;
 
+    /// A metadata server takes so many ids at a time, and hands them out in order. At 10,000 files
+    /// a second, that lasts 100 s. With more, ids would soon be too large for 32-bit programs.
+    pub const BLOCK: u64 = 1 << 20;
+
+    /// The number of its block, and its index there.
+    pub fn in_block(self) -> (u64, u64) {
+        ((self.0 & !Self::CACHED) / Self::BLOCK, self.0 % Self::BLOCK)
+    }
+
     /// Whether the chunks of this file can be fetched from a bucket again.
     pub fn is_cached(self) -> bool {
         self.0 / Self::CACHED == 1

@@ -119,6 +119,10 @@ pub struct DiskDetails {
     pub writes: u64,
     /// Whether threads do its I/O instead of io_uring.
     pub uses_threads: bool,
+    /// How much of the memory for its records is in use, in percent.
+    pub memory_percent: u64,
+    /// No scrub has read all of it for twice the configured time.
+    pub is_scrub_late: bool,
 }
 
 /// How much of a quota is used.

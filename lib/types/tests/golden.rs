@@ -319,6 +319,7 @@ fn storage_messages() {
     on_the_wire(
         &storage::ForwardRequest {
             sharer: types::user::Sharer::Background,
+            horizon: Default::default(),
             chain: ChainId(1),
             chain_version: ChainVersion(2),
             from: TargetId(11),
@@ -330,7 +331,7 @@ fn storage_messages() {
             checksum: Checksum(6),
             tag: None,
         },
-        "01020bac02028080400401010500060001",
+        "01020bac0202808040040101050006000100",
     );
     on_the_wire(
         &storage::AdoptChannelsRequest {

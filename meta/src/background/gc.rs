@@ -22,18 +22,16 @@ use common::{
     collect::CollectTree as _,
     env::Instant,
     shutdown::ShutdownSignal,
+    sync::Mutex,
     worker::{Next, Worker},
 };
-use futures::{
-    FutureExt, StreamExt,
-    future::{BoxFuture, join_all},
-    stream,
-};
+use futures::{FutureExt, StreamExt, future::BoxFuture, stream};
 use kv::{Kv, RangeOptions, ReadMode, transact};
 use types::{
-    id::ChainId,
+    id::{ChainId, InodeId},
     layout::Layout,
     routing::RoutingInfo,
+    rpc::storage::Removal,
     status::{Status, StatusCode},
 };
 
@@ -42,7 +40,7 @@ use crate::{
     error::MetaError,
     metrics,
     ops::trees::remove_tree,
-    remote::chunks::{self, chains_of},
+    remote::chunks::chains_of,
     service::Namespace,
     store::{
         self,
@@ -51,26 +49,21 @@ use crate::{
     },
 };
 
-/// How many files are removed together.
-const REMOVE_BATCH: usize = 16;
-/// How many such batches are processed at once. Each of them waits for its chains.
-const BATCHES_AT_ONCE: usize = 4;
 /// How many other entries are processed at once.
 const OTHERS_AT_ONCE: usize = 16;
 /// How many transactions one round spends on emptying a directory. The files that were in it, and
 /// other garbage, have to be collected as well.
 const TREE_STEPS: usize = 8;
 /// The most entries in one round.
-const ROUND_MAX: usize = 256;
+const ROUND_MAX: usize = 1024;
 /// How many entries are read in one transaction.
 const PAGE: usize = 256;
 /// How long new entries are gathered before the queue is read, if the grace period is not shorter.
 const GATHER: Duration = Duration::from_secs(1);
 /// The time limit of a transaction.
 const TRANSACTION_TIME: Duration = Duration::from_secs(10);
-/// The time limit for the chunks of one inode in one round, so that an unavailable chain does not
-/// delay all other entries. The next round continues the removal.
-const CHUNKS_TIME: Duration = Duration::from_secs(10);
+/// Garbage that has been due for this long is reported by `penstock status`.
+const LATE: Duration = Duration::from_secs(600);
 /// Grace period for truncates: the request that started a truncate normally finishes it.
 const TRUNCATE_GRACE: Duration = Duration::from_secs(5);
 /// While clients send requests, the collector pauses after each round for this many times the
@@ -107,6 +100,7 @@ pub struct Collector {
     /// The shard that the next round starts with, so that no shard is starved.
     first_shard: u8,
     ages: Ages,
+    positions: Positions,
     failed: BTreeMap<Entry, Failed>,
     /// The reason of the last failure, and when failures were last logged.
     reason: String,
@@ -116,6 +110,9 @@ pub struct Collector {
     /// The pause until the next round. It is set between two rounds.
     wait: Option<Duration>,
 }
+
+/// The last name that was removed from each directory that is being emptied (protocol GW5).
+type Positions = Mutex<BTreeMap<InodeId, Vec<u8>>>;
 
 #[derive(Debug)]
 struct Failed {
@@ -153,6 +150,8 @@ struct Round {
     due: Due,
     /// The age of the oldest entry that is due.
     age: Duration,
+    /// For how long the oldest entry has been past its grace period.
+    overdue: Duration,
     /// The time until the next entry is due, if there is one.
     wait: Option<Duration>,
     seen: usize,
@@ -175,6 +174,7 @@ impl Collector {
             first_shard: 0,
             failed: BTreeMap::new(),
             ages: Ages::default(),
+            positions: Positions::default(),
             reason: String::new(),
             reported: None,
             removed: 0,
@@ -198,6 +198,7 @@ impl Collector {
             self.first_shard = round.next_shard;
             self.backlog = round.seen;
             metrics::garbage_backlog(self.backlog);
+            self.report_delay(round.overdue);
             if round.due.count() == 0 {
                 let wait = round.wait.unwrap_or(self.timing.scan);
                 return wait.clamp(Duration::from_millis(1), self.timing.scan);
@@ -219,6 +220,19 @@ impl Collector {
         }
     }
 
+    fn report_delay(&self, overdue: Duration) {
+        let late = (overdue > LATE).then(|| {
+            let why = format!(
+                "some have waited for {} min ({})",
+                overdue.as_secs() / 60,
+                self.status()
+            );
+            MetaError::from(Status::new(StatusCode::Overloaded, why))
+        });
+        let (work, now) = ("freeing removed files".to_owned(), self.namespace.env.now());
+        self.namespace.failures.note(work, None, late.as_ref(), now);
+    }
+
     async fn process(&mut self, due: Due) {
         let namespace = &*self.namespace;
         let unavailable = &unavailable_chains(&namespace.cluster.routing());
@@ -227,7 +241,7 @@ impl Collector {
             others.push(finish_truncate(namespace, entry, unavailable).boxed());
         }
         for entry in due.trees {
-            others.push(remove_tree(namespace, entry).boxed());
+            others.push(remove_tree(namespace, entry, &self.positions).boxed());
         }
         let files = stream::once(remove(namespace, &due.files, unavailable).boxed());
         let others = stream::iter(others).buffer_unordered(OTHERS_AT_ONCE);
@@ -235,10 +249,12 @@ impl Collector {
         let mut failures = 0;
         while let Some((entry, result)) = results.next().await {
             match result {
-                Ok(chunks) => {
-                    self.removed += 1;
+                Ok(is_done) => {
+                    self.removed += u64::from(is_done);
                     self.failed.remove(&entry);
-                    metrics::garbage_done(chunks);
+                    if is_done {
+                        metrics::garbage_done();
+                    }
                 }
                 Err(error) => {
                     failures += 1;
@@ -345,6 +361,7 @@ impl Collector {
         };
         let age = self.ages.of(env, entry);
         let mut wait = grace.saturating_sub(age);
+        round.overdue = round.overdue.max(age.saturating_sub(grace));
         if let Some(failed) = known.remove(&entry) {
             wait = wait.max(failed.retry_at.saturating_duration_since(env.now()));
             round.failed.insert(entry, failed);
@@ -423,8 +440,8 @@ fn unavailable_chains(map: &RoutingInfo) -> BTreeSet<ChainId> {
     headless.map(|chain| chain.id).collect_tree()
 }
 
-/// The result for an entry: how many chunks were removed.
-type EntryResult = (Entry, Result<u64, MetaError>);
+/// The result for an entry: whether its work is finished.
+type EntryResult = (Entry, Result<bool, MetaError>);
 
 async fn finish_truncate(
     namespace: &Namespace,
@@ -453,11 +470,15 @@ async fn finish_truncate(
         Err(MetaError::Stale { .. }) => clear_entries(namespace, &[entry]).await,
         Err(error) => Err(error),
     };
-    (entry, done.map(|()| 0))
+    (entry, done.map(|()| true))
 }
 
-async fn remove_tree(namespace: &Namespace, entry: Entry) -> EntryResult {
-    let done = empty_tree(namespace, entry).await;
+async fn remove_tree(namespace: &Namespace, entry: Entry, positions: &Positions) -> EntryResult {
+    let mut after = positions.lock().remove(&entry.inode).unwrap_or_default();
+    let done = empty_tree(namespace, entry, &mut after).await;
+    if !matches!(done, Ok(true)) {
+        positions.lock().insert(entry.inode, after);
+    }
     let work = format!("emptying the removed directory {}", entry.inode);
     let path = if done.is_err() {
         namespace.path_of(entry.inode).await
@@ -467,99 +488,94 @@ async fn remove_tree(namespace: &Namespace, entry: Entry) -> EntryResult {
     namespace
         .failures
         .note(work, path, done.as_ref().err(), namespace.env.now());
-    (entry, done.map(|()| 0))
+    (entry, done)
 }
 
 /// Removes some names from a removed directory, and the directory itself when it is empty. The
 /// entry is kept until then. Subdirectories get entries of their own.
-async fn empty_tree(namespace: &Namespace, entry: Entry) -> Result<(), MetaError> {
+async fn empty_tree(
+    namespace: &Namespace,
+    entry: Entry,
+    after: &mut Vec<u8>,
+) -> Result<bool, MetaError> {
     for _ in 0..TREE_STEPS {
-        let until = namespace.env.now() + TRANSACTION_TIME;
-        let is_gone = namespace
-            .run_own(until, move |txn, ctx| {
-                Box::pin(remove_tree::empty(txn, ctx, entry.inode))
-            })
-            .await?;
-        if is_gone {
-            return clear_entries(namespace, &[entry]).await;
+        let (until, from) = (namespace.env.now() + TRANSACTION_TIME, after.clone());
+        let step = namespace.run_own(until, move |txn, ctx| {
+            Box::pin(remove_tree::empty(txn, ctx, entry.inode, from.clone()))
+        });
+        match step.await? {
+            Some(last) => *after = last,
+            None => return clear_entries(namespace, &[entry]).await.map(|()| true),
         }
     }
-    Ok(())
+    Ok(false)
 }
 
-/// Removes the chunks of some files. The entries of those that have no chunks left are cleared in
-/// one transaction.
+/// Removes chunks of some files, and clears the entries of those that have none left. The next
+/// round continues with the others. Nothing waits for an unavailable chain.
 async fn remove(
     namespace: &Namespace,
     files: &[Removed],
     unavailable: &BTreeSet<ChainId>,
 ) -> Vec<EntryResult> {
-    let remove_one = |file| async move {
-        let removal = remove_chunks(namespace, file, unavailable);
-        let removed = namespace.env.timeout(CHUNKS_TIME, removal).await;
-        let late = || Status::new(StatusCode::DeadlineExceeded, "the chains took too long");
-        let removed = removed.unwrap_or_else(|_| Err(late()));
-        (file.entry, removed.map_err(MetaError::from))
-    };
-    let mut batches = Vec::new();
-    for batch in files.chunks(REMOVE_BATCH) {
-        batches.push(join_all(batch.iter().map(remove_one)).boxed());
-    }
-    let batches = stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE);
-    let mut done: Vec<EntryResult> = batches.concat().await;
-    let gone = done.iter().filter(|(_, removed)| removed.is_ok());
-    let gone: Vec<Entry> = gone.map(|(entry, _)| *entry).collect();
-    if let Err(error) = clear_entries(namespace, &gone).await {
-        for (_, removed) in &mut done {
-            if removed.is_ok() {
-                *removed = Err(error.clone());
-            }
-        }
-    }
-    done
-}
-
-/// Removes the chunks of one file. Does not wait for unavailable chains, because a round lasts as
-/// long as its slowest file.
-async fn remove_chunks(
-    namespace: &Namespace,
-    file: &Removed,
-    unavailable: &BTreeSet<ChainId>,
-) -> Result<u64, Status> {
-    let (inode, storage) = (file.entry.inode, &*namespace.chunks);
-    let is_layer = file.entry.garbage != Garbage::Remove;
-    if unavailable.is_empty() && !is_layer {
-        match storage.remove(inode, &file.layout).await {
-            Err(status) if status.code == StatusCode::Sealed => {}
-            removed => return removed,
-        }
-    }
-    let chains = chains_of(&namespace.cluster.routing(), &file.layout);
-    if chains.is_empty() {
-        return Err(Status::new(
-            StatusCode::NotReady,
-            "the map lacks the chain table of the file",
+    let (map, mut removals, mut results) = (namespace.cluster.routing(), Vec::new(), Vec::new());
+    for (index, file) in files.iter().enumerate() {
+        let (inode, is_layer, chains) = (
+            file.entry.inode,
+            file.entry.garbage != Garbage::Remove,
+            chains_of(&map, &file.layout),
+        );
+        let missing = chains.intersection(unavailable).next();
+        // The other chains can free their space at once.
+        let reachable = chains
+            .difference(unavailable)
+            .filter(|_| file.is_new || missing.is_none());
+        removals.extend(reachable.map(|&chain| {
+            (
+                index,
+                Removal {
+                    chain,
+                    inode,
+                    is_layer,
+                },
+            )
+        }));
+        results.push((
+            file.entry,
+            match missing {
+                Some(chain) => Err(chain_unavailable(*chain).into()),
+                None if chains.is_empty() => Err(Status::new(
+                    StatusCode::NotReady,
+                    "the map lacks the chain table of the file",
+                )
+                .into()),
+                None => Ok(true),
+            },
         ));
     }
-    let missing = chains.intersection(unavailable).next();
-    // The other chains can free their space at once.
-    let reachable = chains
-        .difference(unavailable)
-        .filter(|_| file.is_new || missing.is_none());
-    let removals = reachable.map(|chain| async move {
-        match is_layer {
-            true if storage.has_chunks_on(*chain, inode).await? => {
-                chunks::retire_on(storage, *chain, inode).await
-            }
-            true => Ok(0),
-            false => chunks::remove_on(storage, *chain, inode).await,
-        }
-    });
-    let removed = join_all(Vec::from_iter(removals))
-        .await
+    let (indices, removals): (Vec<_>, Vec<_>) = removals.into_iter().unzip();
+    for (index, removed) in indices
         .into_iter()
-        .sum::<Result<u64, Status>>()?;
-    missing.map_or(Ok(removed), |chain| Err(chain_unavailable(*chain)))
+        .zip(namespace.chunks.remove(&removals).await)
+    {
+        metrics::garbage_chunks(removed.as_ref().map_or(0, |it| it.chunks));
+        match (removed, &mut results[index].1) {
+            (Ok(removed), result) if !removed.is_done => *result = Ok(false),
+            (Err(status), result @ Ok(true)) => *result = Err(status.into()),
+            _ => {}
+        }
+    }
+    for page in results.chunks_mut(PAGE) {
+        let done = Vec::from_iter(
+            page.iter()
+                .filter(|it| matches!(it.1, Ok(true)))
+                .map(|it| it.0),
+        );
+        if let Err(error) = clear_entries(namespace, &done).await {
+            page.iter_mut().for_each(|it| it.1 = Err(error.clone()));
+        }
+    }
+    results
 }
 
 fn chain_unavailable(chain: ChainId) -> Status {

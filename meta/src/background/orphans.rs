@@ -12,24 +12,31 @@ use std::{
     time::Duration,
 };
 
-use common::worker::{Next, Worker};
+use common::{
+    env::Instant,
+    worker::{Next, Worker},
+};
 use kv::{Kv as _, ReadMode};
 use types::{
     chunk::ChunkId,
+    codec,
     id::{ChainId, InodeId, ROOT_INODE},
 };
 
-use crate::store::filesets::references;
 use crate::{
     error::MetaError,
     metrics,
     service::{Namespace, duty, inode_ids},
-    store,
+    store::{
+        self,
+        filesets::references,
+        server::orphan_search::{KEY, Position},
+    },
 };
 
 /// From the start of a server to its first search.
 const FIRST_AFTER: Duration = Duration::from_secs(3600);
-/// The pause after a failure.
+/// The pause after a failure, and how often the position is stored.
 const PAUSE: Duration = Duration::from_secs(60);
 /// After each page the worker rests this many times as long as the page took.
 const SHARE: u32 = 9;
@@ -49,6 +56,8 @@ pub struct OrphanRemover {
     is_new: bool,
     /// The chains left in this search, with the first chunk to look at.
     chains: BTreeMap<ChainId, ChunkId>,
+    /// When the position was stored.
+    stored: Instant,
     removed: u64,
     /// Files in this search whose inode ids this store has never had. A file counts once for each
     /// chain.
@@ -59,6 +68,7 @@ impl OrphanRemover {
     /// Searches the chunks of `namespace`; `every` is the pause between two searches.
     pub fn new(namespace: Arc<Namespace>, every: Duration) -> Self {
         Self {
+            stored: namespace.env.now(),
             namespace,
             every,
             is_new: true,
@@ -78,15 +88,19 @@ impl OrphanRemover {
             return Ok(false);
         }
         if self.chains.is_empty() {
-            self.begin();
+            self.begin().await?;
         }
-        if let Some((chain, from)) = self.chains.pop_first() {
-            self.look_at(chain, from).await?;
-        }
+        let looked = match self.chains.pop_first() {
+            Some((chain, from)) => self.look_at(chain, from).await,
+            None => Ok(()),
+        };
+        looked.and(self.store_position().await)?;
         Ok(!self.chains.is_empty())
     }
 
-    fn begin(&mut self) {
+    async fn begin(&mut self) -> Result<(), MetaError> {
+        let stored =
+            store::table::load(&mut *self.namespace.kv.begin(), &KEY, ReadMode::Snapshot).await?;
         let map = self.namespace.cluster.routing();
         let chains = map.tables.values().flat_map(|table| &table.chains);
         let first = ChunkId {
@@ -95,6 +109,23 @@ impl OrphanRemover {
         };
         self.chains = chains.map(|chain| (*chain, first)).collect();
         self.unknown = 0;
+        if let Some(Position { chain, from }) = stored {
+            self.chains = self.chains.split_off(&chain);
+            self.chains.entry(chain).and_modify(|it| *it = from);
+        }
+        self.stored = self.namespace.env.now();
+        Ok(())
+    }
+
+    async fn store_position(&mut self) -> Result<(), MetaError> {
+        let (mut txn, now) = (self.namespace.kv.begin(), self.namespace.env.now());
+        match self.chains.first_key_value() {
+            Some(_) if now < self.stored + PAUSE => return Ok(()),
+            Some((&chain, &from)) => txn.set(&KEY, &codec::encode(&Position { chain, from })),
+            None => txn.clear(&KEY),
+        }
+        self.stored = now;
+        Ok(txn.commit().await.map(drop)?)
     }
 
     async fn look_at(&mut self, chain: ChainId, from: ChunkId) -> Result<(), MetaError> {
@@ -129,7 +160,7 @@ impl OrphanRemover {
             return Ok(());
         }
         for inode in missing {
-            let chunks = crate::remote::chunks::remove_on(&*namespace.chunks, chain, inode).await?;
+            let chunks = namespace.chunks.remove_from(chain, inode).await?;
             tracing::info!(inode = inode.0, %chain, chunks, "removed chunks that were written after their file was removed");
             metrics::orphan_removed(chunks);
             self.removed += 1;

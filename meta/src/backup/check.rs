@@ -1,7 +1,7 @@
 //! Checks the invariants of a store, given a copy of all its records. Backups and tests use it.
 //!
 //! All records are read twice, in any order: first for the inodes, then for the records that refer
-//! to them. Each inode takes 56 bytes of memory.
+//! to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,7 @@ use types::{
 };
 
 use super::{
+    large_map::LargeMap,
     policies::Policies,
     references::{NamedLayer, References},
 };
@@ -28,7 +29,7 @@ use crate::store::{
 const DESCRIBED_MAX: usize = 100;
 
 /// The part of an inode that the checks need.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Known {
     /// The inode's id.
     pub id: InodeId,
@@ -54,7 +55,7 @@ pub struct Known {
 }
 
 /// Whether the record of an inode that counts for a quota or cache is still to come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 enum MemberRecord {
     Expected,
     NotExpected,
@@ -63,7 +64,7 @@ enum MemberRecord {
 /// The state of the first pass.
 #[derive(Debug, Default)]
 pub struct Inodes {
-    all: Vec<Known>,
+    all: LargeMap<InodeId, Known>,
     sessions: BTreeSet<InodeId>,
     garbage: BTreeSet<(InodeId, Garbage)>,
     /// The directories of data sets. They have no name until the bucket has been listed.
@@ -84,9 +85,9 @@ pub struct Names(Inodes);
 #[derive(Debug)]
 pub struct Checked {
     /// All inodes in the order of their ids.
-    pub inodes: Vec<Known>,
+    pub inodes: LargeMap<InodeId, Known>,
     /// The layers of the files that are not ordinary, also of those in snapshots and in the trash.
-    pub layers: BTreeMap<InodeId, NamedLayer>,
+    pub layers: LargeMap<InodeId, NamedLayer>,
     /// Violated invariants.
     pub problems: Problems,
 }
@@ -214,7 +215,7 @@ impl Inodes {
             self.references.read(record);
             self.policies.read(record);
         }) {
-            Ok(Record::Inode(inode)) => self.all.push(Known::of(&inode)),
+            Ok(Record::Inode(inode)) => self.all.insert(inode.id, Known::of(&inode)),
             Ok(Record::Session(session)) => {
                 self.sessions.insert(session.inode);
             }
@@ -236,14 +237,8 @@ impl Inodes {
     }
 
     /// Ends the first pass.
-    pub fn into_names(mut self) -> Names {
-        self.all.sort_unstable_by_key(|known| known.id);
+    pub fn into_names(self) -> Names {
         Names(self)
-    }
-
-    fn find(&self, id: InodeId) -> Option<&Known> {
-        let found = self.all.binary_search_by_key(&id, |known| known.id);
-        found.ok().and_then(|at| self.all.get(at))
     }
 
     fn read_member(&mut self, inode: InodeId, member: &LimitMember) {
@@ -251,10 +246,9 @@ impl Inodes {
             let [_, found] = self.used.entry(id).or_default();
             *found = found.plus(member.amount(id.kind));
         }
-        let found = self.all.binary_search_by_key(&inode, |known| known.id);
-        let known = found.ok().and_then(|at| self.all.get_mut(at));
-        let fits = known.is_some_and(|known| {
+        let fits = self.all.get(inode).is_some_and(|mut known| {
             let record = std::mem::replace(&mut known.member, MemberRecord::NotExpected);
+            self.all.insert(inode, known);
             let has_data = (known.data..=known.size).contains(&member.data);
             record == MemberRecord::Expected
                 && (known.kind != FileKind::File || has_data)
@@ -276,7 +270,8 @@ impl Inodes {
                 .any(|kind| self.garbage.contains(&(layer, *kind)))
         };
         let parent = |id| {
-            self.find(id)
+            self.all
+                .get(id)
                 .filter(|it| it.nlink > 0 && id != ROOT_INODE)
                 .map(|it| InodeId(it.size))
         };
@@ -308,7 +303,7 @@ impl Inodes {
                 describe,
             );
         }
-        for known in &self.all {
+        for known in self.all.values() {
             let describe = || format!("inode {} is marked as counted, but is not", known.id);
             self.problems.expect(
                 known.member == MemberRecord::NotExpected,
@@ -320,9 +315,9 @@ impl Inodes {
 
     /// Changes the number of subdirectories that were not found yet.
     fn count_subdirectories(&mut self, directory: InodeId, change: i64) {
-        let found = self.all.binary_search_by_key(&directory, |known| known.id);
-        if let Some(known) = found.ok().and_then(|at| self.all.get_mut(at)) {
+        if let Some(mut known) = self.all.get(directory) {
             known.subdirectories = known.subdirectories.wrapping_add(change);
+            self.all.insert(directory, known);
         }
     }
 }
@@ -331,7 +326,7 @@ impl Names {
     /// Reads a record in the second pass.
     pub fn read(&mut self, key: &[u8], value: &[u8]) {
         let inodes = &mut self.0;
-        let (id, what, can_have_it): (InodeId, &str, fn(&Known) -> bool) =
+        let (id, what, can_have_it): (InodeId, &str, fn(Known) -> bool) =
             match record::read(key, value) {
                 Ok(Record::Name {
                     directory,
@@ -363,7 +358,7 @@ impl Names {
                 // The first pass has read these records, and has reported damaged ones.
                 Ok(_) | Err(_) => return,
             };
-        let holds = inodes.find(id).is_some_and(can_have_it);
+        let holds = inodes.all.get(id).is_some_and(can_have_it);
         let describe =
             || format!("{what} belongs to inode {id}, which does not exist or cannot have it");
         inodes.problems.expect(holds, Subject::Inode(id), describe);
@@ -380,21 +375,19 @@ impl Names {
                 name.escape_ascii()
             )
         };
-        let above = inodes.find(directory).map(|known| known.kind);
+        let above = inodes.all.get(directory).map(|known| known.kind);
         let is_directory = above == Some(FileKind::Directory);
         let (problems, subject) = (&mut inodes.problems, Subject::Name(directory, dentry.inode));
         problems.expect(is_directory, subject, || {
             format!("{} is in an inode that is not a directory", shown())
         });
-        let found = inodes
-            .all
-            .binary_search_by_key(&dentry.inode, |known| known.id);
-        let Some(known) = found.ok().and_then(|at| inodes.all.get_mut(at)) else {
+        let Some(mut known) = inodes.all.get(dentry.inode) else {
             return problems.add(subject, || {
                 format!("{} refers to an inode that does not exist", shown())
             });
         };
         known.names += 1;
+        inodes.all.insert(known.id, known);
         let is_left_out = known.is_in_data_set || known.flags.contains(InodeFlags::IN_SNAPSHOT);
         if let Some(id) = inodes
             .policies
@@ -435,7 +428,7 @@ impl Names {
             mut problems,
             ..
         } = self.0;
-        for known in &all {
+        for known in all.values() {
             let (id, subject) = (known.id, Subject::Inode(known.id));
             let is_kept = known.nlink > 0
                 || match known.kind {
@@ -474,9 +467,8 @@ impl Names {
                 format!("inode {id} exists, but its chunks are queued for removal")
             });
         }
-        let count = all.len() as u64;
-        let root = all.binary_search_by_key(&ROOT_INODE, |known| known.id);
-        problems.expect(root.is_ok(), Subject::Store, || {
+        let count = all.count();
+        problems.expect(all.contains(ROOT_INODE), Subject::Store, || {
             "there is no root directory".to_owned()
         });
         let correction = Correction::Inodes(count.wrapping_sub(counted).cast_signed());

@@ -110,6 +110,9 @@ async fn find_holes(
     map: &RoutingInfo,
     checked: &Checked,
 ) -> Option<Holes> {
+    if source.is_past() {
+        return Some(holes::of_records(checked));
+    }
     match holes::find(source, chunks, map, checked).await {
         Ok(holes) => Some(holes),
         Err(status) => {

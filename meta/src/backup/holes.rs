@@ -4,7 +4,7 @@
 //! `holes.records`: inode id (8 bytes, big-endian) -> the number of bytes that the chains held of
 //! the file (8 bytes, little-endian).
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use types::{
@@ -15,6 +15,7 @@ use super::{
     BackupError,
     check::Known,
     held::HeldFiles,
+    large_map::LargeMap,
     records::{RecordReader, RecordWriter, Sum},
     source::Source,
 };
@@ -24,7 +25,7 @@ use crate::{backup::check::Checked, remote::chunks::Chunks};
 const PARALLEL: usize = 64;
 
 /// The files with holes and all layers, and how many bytes the chains held of each.
-pub type Holes = BTreeMap<InodeId, u64>;
+pub type Holes = LargeMap<InodeId, u64>;
 
 /// Finds the files of which the chains hold fewer bytes than their length.
 ///
@@ -39,19 +40,22 @@ pub fn find<'a>(
     Box::pin(async move {
         let mut held = HeldFiles::begin(chunks, map).await?;
         let mut next = held.next().await?;
-        let (mut candidates, mut layers) = (Vec::new(), Holes::new());
+        let (mut candidates, mut layers) = (LargeMap::default(), Holes::default());
         let mut note = |found: &HeldOfFile| {
             layers.extend(
                 checked
                     .layers
-                    .contains_key(&found.inode)
+                    .contains(found.inode)
                     .then_some((found.inode, found.bytes)),
             )
         };
-        let may_have_holes = |known: &&Known| {
+        let may_have_holes = |known: &Known| {
             known.kind() == FileKind::File && !known.is_in_data_set() && !known.has_layers
         };
-        for known in checked.inodes.iter().filter(may_have_holes) {
+        for known in checked.inodes.values() {
+            if !may_have_holes(&known) {
+                continue;
+            }
             while let Some(found) = next.as_ref().filter(|found| found.inode < known.id) {
                 note(found);
                 next = held.next().await?;
@@ -59,30 +63,47 @@ pub fn find<'a>(
             let found = next.as_ref().filter(|found| found.inode == known.id);
             let bytes = found.map_or(0, |found| found.bytes);
             if bytes < known.length() {
-                candidates.push((*known, bytes));
+                candidates.insert(known.id, (known, bytes));
             }
         }
-        while let Some(found) = next.as_ref().filter(|_| !checked.layers.is_empty()) {
+        while let Some(found) = next.as_ref().filter(|_| checked.layers.count() > 0) {
             note(found);
             next = held.next().await?;
         }
         // A file that was removed or truncated after the snapshot is not listed: whether it had
         // holes cannot be found out.
-        let asked = stream::iter(candidates).map(|(known, bytes)| async move {
+        let asked = stream::iter(candidates.values()).map(|(known, bytes)| async move {
             let now = source.inode(known.id).await?;
             let is_whole = now.is_some_and(|now| known.is_whole(&now));
             Ok::<_, Status>(is_whole.then_some((known.id, bytes)))
         });
-        let asked = asked.buffer_unordered(PARALLEL);
-        let found: Vec<_> = asked.try_collect().await?;
-        Ok(found.into_iter().flatten().chain(layers).collect())
+        let mut asked = asked.buffer_unordered(PARALLEL);
+        while let Some(found) = asked.try_next().await? {
+            layers.extend(found);
+        }
+        Ok(layers)
     })
+}
+
+/// What the inodes say about their holes. Of a frozen layer they only say that it has some bytes.
+pub(super) fn of_records(checked: &Checked) -> Holes {
+    let sparse = checked
+        .inodes
+        .values()
+        .filter(|it| it.kind() == FileKind::File && !it.has_layers && it.data() < it.length());
+    let layers = checked
+        .layers
+        .entries()
+        .map(|(id, layer)| (id, u64::from(!layer.is_top)));
+    let mut holes = Holes::default();
+    holes.extend(sparse.map(|it| (it.id, it.data())).chain(layers));
+    holes
 }
 
 /// Writes the file.
 pub(super) fn write(path: &Path, holes: &Holes) -> Result<Sum, BackupError> {
     let mut writer = RecordWriter::create(path)?;
-    for (inode, bytes) in holes {
+    for (inode, bytes) in holes.entries() {
         writer.write(&inode.0.to_be_bytes(), &bytes.to_le_bytes())?;
     }
     writer.finish()
@@ -91,7 +112,7 @@ pub(super) fn write(path: &Path, holes: &Holes) -> Result<Sum, BackupError> {
 /// Reads the file.
 pub(super) fn read(path: &Path, sum: Sum) -> Result<Holes, BackupError> {
     let mut reader = RecordReader::open(path, sum)?;
-    let mut holes = Holes::new();
+    let mut holes = Holes::default();
     while let Some((inode, bytes)) = reader.read_next()? {
         let (Ok(inode), Ok(bytes)) = (inode.try_into(), bytes.try_into()) else {
             return Err(BackupError::damaged(path, "a record has the wrong length"));

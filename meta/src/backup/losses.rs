@@ -20,6 +20,7 @@ use super::{
     check::{Checked, Known},
     held::HeldFiles,
     holes::Holes,
+    large_map::LargeMap,
 };
 
 /// How a file differs from the backup.
@@ -63,8 +64,8 @@ pub fn compare<'a>(
     held: &'a mut HeldFiles<'a>,
 ) -> BoxFuture<'a, Result<Changes, Status>> {
     Box::pin(async move {
-        let (mut changes, mut layers) = (Changes::default(), BTreeMap::new());
-        let mut files = checked.inodes.iter().peekable();
+        let (mut changes, mut layers) = (Changes::default(), LargeMap::default());
+        let mut files = checked.inodes.values().peekable();
         let mut compare = |known: &Known, found: Option<&HeldOfFile>| {
             let is_plain = known.kind() == FileKind::File && !known.has_layers;
             let change = judge(known, holes, found).filter(|_| is_plain && !known.is_in_data_set());
@@ -73,29 +74,27 @@ pub fn compare<'a>(
                 .extend(change.map(|change| (known.id, change)));
         };
         while let Some(found) = held.next().await? {
-            changes
-                .outdated
-                .extend(found.is_sealed.then_some(found.inode));
+            match checked.layers.get(found.inode) {
+                Some(layer) if found.is_sealed && layer.is_top => {
+                    changes.outdated.extend(layer.files)
+                }
+                None if found.is_sealed => changes.outdated.extend([found.inode]),
+                _ => {}
+            }
             while let Some(known) = files.next_if(|it| it.id < found.inode) {
-                compare(known, None);
+                compare(&known, None);
             }
             match files.next_if(|it| it.id == found.inode) {
-                _ if checked.layers.contains_key(&found.inode) => {
+                _ if checked.layers.contains(found.inode) => {
                     layers.insert(found.inode, found);
                 }
-                Some(known) => compare(known, Some(&found)),
+                Some(known) => compare(&known, Some(&found)),
                 None => changes.newer += 1,
             }
         }
-        files.for_each(|known| compare(known, None));
+        files.for_each(|known| compare(&known, None));
         judge_layers(checked, holes, &layers, &mut changes);
-        let mut tops = BTreeSet::new();
-        for (id, layer) in &checked.layers {
-            if changes.outdated.remove(id) && layer.is_top {
-                tops.extend(&layer.files);
-            }
-        }
-        changes.outdated.append(&mut tops);
+
         Ok(changes)
     })
 }
@@ -104,13 +103,11 @@ pub fn compare<'a>(
 fn judge_layers(
     checked: &Checked,
     holes: Option<&Holes>,
-    held: &BTreeMap<InodeId, HeldOfFile>,
+    held: &LargeMap<InodeId, HeldOfFile>,
     changes: &mut Changes,
 ) {
-    for (id, layer) in &checked.layers {
-        let before = holes.map_or(u64::from(!layer.is_top), |holes| {
-            holes.get(id).copied().unwrap_or(0)
-        });
+    for (id, layer) in checked.layers.entries() {
+        let before = holes.map_or(u64::from(!layer.is_top), |holes| holes.get(id).unwrap_or(0));
         // Shards can be missing without a loss, and a read never takes one for a hole
         // (protocol EC5).
         let (found, before) = (
@@ -121,15 +118,14 @@ fn judge_layers(
                 before
             },
         );
-        let is_lost = found.map_or(0, |it| it.bytes) < before;
-        changes.lost_layers.extend(is_lost.then_some(*id));
+        let is_lost = found.as_ref().map_or(0, |it| it.bytes) < before;
+        changes.lost_layers.extend(is_lost.then_some(id));
         for known in layer
             .files
             .iter()
-            .filter_map(|file| checked.inodes.binary_search_by_key(file, |it| it.id).ok())
+            .filter_map(|file| checked.inodes.get(*file))
         {
-            let known = &checked.inodes[known];
-            let length = found.map_or(0, |it| {
+            let length = found.as_ref().map_or(0, |it| {
                 u64::from(it.last.index) * u64::from(known.chunk_size()) + u64::from(it.last.length)
             });
             if is_lost {
@@ -147,7 +143,7 @@ fn judge_layers(
 
 fn judge(known: &Known, holes: Option<&Holes>, found: Option<&HeldOfFile>) -> Option<Change> {
     let length = known.length();
-    let sparse = holes.and_then(|holes| holes.get(&known.id)).copied();
+    let sparse = holes.and_then(|holes| holes.get(known.id));
     let expected = sparse.unwrap_or(length);
     let Some(found) = found else {
         return (expected > 0).then_some(Change::Lacks { held: 0 });

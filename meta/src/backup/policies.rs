@@ -1,9 +1,6 @@
 //! Checks the policies of directories (protocol HI1, VO2, RW1), given all records in any order.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
     fileset::{FilesetId, Policy},
@@ -11,6 +8,7 @@ use types::{
     inode::Inode,
 };
 
+use super::large_map::LargeMap;
 use crate::{
     ops::{files::layers::LAYERS_WANTED, names::rename::DEPTH_MAX},
     rules::combining,
@@ -23,9 +21,8 @@ pub(super) struct Policies {
     of_tops: BTreeMap<InodeId, Vec<Policy>>,
     filesets: BTreeSet<FilesetId>,
     walks: BTreeSet<(FilesetId, InodeId)>,
-    /// The filesets of inodes. Few lists differ, so they are shared.
-    members: BTreeMap<InodeId, Arc<[FilesetId]>>,
-    lists: BTreeSet<Arc<[FilesetId]>>,
+    /// The filesets of inodes.
+    members: LargeMap<InodeId, Vec<FilesetId>>,
     /// The files with too many layers, and those whose merge is queued.
     deep: BTreeSet<InodeId>,
     merged: BTreeSet<InodeId>,
@@ -53,12 +50,7 @@ impl Policies {
             self.of_tops.entry(inode.id).or_default().push(policy);
         }
         if !inode.filesets().is_empty() {
-            self.lists.insert(inode.filesets().into());
-            self.members.extend(
-                self.lists
-                    .get(inode.filesets())
-                    .map(|it| (inode.id, it.clone())),
-            );
+            self.members.insert(inode.id, inode.filesets().to_vec());
         }
         if inode
             .rare
@@ -79,17 +71,13 @@ impl Policies {
         {
             return None;
         }
-        let own = self.members.get(&entry).map_or(&[][..], |it| it);
+        let own = self.members.get(entry).unwrap_or_default();
         let is_missing = |id: &FilesetId| {
             !own.contains(id)
                 && self.filesets.contains(id)
                 && !self.walks.contains(&(*id, directory))
         };
-        self.members
-            .get(&directory)?
-            .iter()
-            .copied()
-            .find(is_missing)
+        self.members.get(directory)?.into_iter().find(is_missing)
     }
 
     /// What else is wrong, each with its inode. `parent` leads up from a directory with a name.

@@ -1,13 +1,14 @@
 //! Checks the references to layers and snapshots (protocol LY8), given all records in any order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use types::{id::InodeId, inode::Inode};
 
+use super::large_map::LargeMap;
 use crate::store::{filesets::references::ReferenceHolder, record::Record};
 
 /// A layer as the records name it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct NamedLayer {
     /// The present files that have it.
     pub files: Vec<InodeId>,
@@ -21,8 +22,8 @@ pub struct NamedLayer {
 /// What has been read so far.
 #[derive(Debug, Default)]
 pub(super) struct References {
-    pub(super) layers: BTreeMap<InodeId, NamedLayer>,
-    to_layers: BTreeSet<(InodeId, ReferenceHolder)>,
+    pub(super) layers: LargeMap<InodeId, NamedLayer>,
+    to_layers: LargeMap<(InodeId, ReferenceHolder)>,
     origins: BTreeSet<(u64, ReferenceHolder)>,
     to_snapshots: BTreeSet<(u64, ReferenceHolder)>,
     snapshots: BTreeSet<u64>,
@@ -37,7 +38,7 @@ impl References {
                 self.read_inode(inode, ReferenceHolder::present(inode.id), true)
             }
             Record::Kept(inode, holder) => self.read_inode(inode, *holder, false),
-            Record::LayerReference(layer, holder) => _ = self.to_layers.insert((*layer, *holder)),
+            Record::LayerReference(layer, holder) => self.to_layers.insert((*layer, *holder), ()),
             Record::SnapshotReference(number, holder) => {
                 _ = self.to_snapshots.insert((*number, *holder))
             }
@@ -51,11 +52,12 @@ impl References {
         if let Some(layout) = inode.layout().filter(|_| inode.has_layers()) {
             let stack = inode.stack();
             for (id, layout) in stack.all(layout) {
-                let layer = self.layers.entry(id).or_default();
-                layer.holders.insert(holder);
-                layer.files.extend(is_present.then_some(inode.id));
-                layer.is_coded = layout.is_coded();
-                layer.is_top |= stack.top == Some(id);
+                self.layers.change(id, |layer| {
+                    layer.holders.insert(holder);
+                    layer.files.extend(is_present.then_some(inode.id));
+                    layer.is_coded = layout.is_coded();
+                    layer.is_top |= stack.top == Some(id);
+                });
             }
         }
         self.origins.extend(
@@ -69,18 +71,18 @@ impl References {
     /// queued for removal.
     pub(super) fn problems(&self, is_removed: impl Fn(InodeId) -> bool) -> Vec<(InodeId, String)> {
         let mut found = Vec::new();
-        for (id, layer) in &self.layers {
+        for (id, layer) in self.layers.entries() {
             for holder in &layer.holders {
                 let problems = [
                     (
-                        !self.to_layers.contains(&(*id, *holder)),
+                        !self.to_layers.contains((id, *holder)),
                         "without a reference",
                     ),
                     (
                         layer.is_top && layer.holders.len() > 1,
                         "which is shared although it can be written",
                     ),
-                    (is_removed(*id), "whose chunks are queued for removal"),
+                    (is_removed(id), "whose chunks are queued for removal"),
                 ];
                 let problems = problems.into_iter().filter(|(is_wrong, _)| *is_wrong);
                 found.extend(problems.map(|(_, what)| {
@@ -94,12 +96,13 @@ impl References {
         let is_named = |layer, holder| {
             self.layers
                 .get(layer)
-                .is_some_and(|it| it.holders.contains(holder))
+                .is_some_and(|it| it.holders.contains(&holder))
         };
         for (layer, holder) in self
             .to_layers
-            .iter()
-            .filter(|(layer, holder)| !is_named(layer, holder) && holder.is_record())
+            .entries()
+            .map(|it| it.0)
+            .filter(|(layer, holder)| !is_named(*layer, *holder) && holder.is_record())
         {
             found.push((
                 holder.inode,

@@ -29,6 +29,11 @@ pub trait Source: Sync {
     async fn inode(&self, inode: InodeId) -> Result<Option<Inode>, Status>;
     /// The managers' map.
     fn map(&self) -> RoutingInfo;
+
+    /// Whether the records may be older than the chunks, which then say nothing about holes.
+    fn is_past(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]

@@ -129,17 +129,7 @@ impl Versions {
         request: &ReadBackupRequest,
     ) -> Result<ReadBackupReply, MetaError> {
         let version = self.use_of(caller.client)?;
-        let mut range = KeyRange::all();
-        if !request.after.is_empty() {
-            range.begin = successor(&request.after);
-        }
-        let page = version.page(&range).await?;
-        let records = page.items.into_iter();
-        let records = records.map(|(key, value)| (key.into(), value.into()));
-        Ok(ReadBackupReply {
-            records: records.collect(),
-            more: page.more,
-        })
+        read_page(&*version, request).await
     }
 
     fn use_of(&self, client: ClientId) -> Result<Arc<dyn Frozen>, MetaError> {
@@ -179,6 +169,23 @@ pub(crate) fn check_caller(caller: &Caller) -> Result<(), MetaError> {
     }
     Err(MetaError::NotPermitted {
         reason: "only the superuser can make backups: they hold the file names of all users",
+    })
+}
+
+pub(crate) async fn read_page(
+    version: &dyn Frozen,
+    request: &ReadBackupRequest,
+) -> Result<ReadBackupReply, MetaError> {
+    let mut range = KeyRange::all();
+    if !request.after.is_empty() {
+        range.begin = successor(&request.after);
+    }
+    let page = version.page(&range).await?;
+    let records = page.items.into_iter();
+    let records = records.map(|(key, value)| (key.into(), value.into()));
+    Ok(ReadBackupReply {
+        records: records.collect(),
+        more: page.more,
     })
 }
 

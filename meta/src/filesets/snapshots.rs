@@ -45,7 +45,7 @@ pub(crate) const SNAPSHOTS_MAX: usize = 1024;
 const IN_CLUSTER_MAX: usize = 100_000;
 /// With each version of the map, a block of ids is used up. Beyond this one, they do not fit into
 /// a slot. The margin is for the blocks of servers that know a newer map.
-pub(crate) const VERSIONS_MAX: u64 = InodeId::SLOT / crate::service::inode_ids::BLOCK_IDS - 100_000;
+pub(crate) const VERSIONS_MAX: u64 = InodeId::SLOT / InodeId::BLOCK - 100_000;
 /// A removed snapshot whose files were open stays for this long after the last answer of a mount.
 const OPEN_PATIENCE: Duration = Duration::from_secs(30);
 

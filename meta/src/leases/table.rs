@@ -13,14 +13,13 @@ use std::{
 };
 
 use common::env::Instant;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, futures::OwnedNotified};
 use types::{
     id::{ClientId, InodeId, ProcessId, SessionId},
     lease::{Fact, TERM},
     rpc::meta::{Away, FollowReply, FollowRequest},
 };
 
-pub(crate) use self::holders::Granted;
 use self::holders::LeaseHolder;
 use super::{
     busy::Busy,
@@ -31,6 +30,8 @@ use super::{
     writers::{TermId, Writers},
 };
 use crate::{leases::Opened, store::server::leased::Home};
+
+pub(crate) use self::holders::Granted;
 
 /// When terms have run out, clients need this long to get new ones, and to ask for their open files
 /// (protocol LE5).
@@ -62,8 +63,12 @@ struct Term {
     notices: VecDeque<Notice>,
     /// The number of the last notice.
     last: u64,
-    /// The number of its leases.
-    held: usize,
+    /// Its leases, in the order in which they were last granted.
+    leases: BTreeMap<u64, Fact>,
+    /// The keys of those that end because it has too many, and the last notice about them.
+    surplus: (Vec<u64>, u64),
+    /// Wakes the changes that wait for this client.
+    confirmed: Arc<Notify>,
     /// Wakes a `Follow` that waits for notices.
     wake: Arc<Notify>,
 }
@@ -78,7 +83,9 @@ impl Term {
             has_ended: false,
             notices: VecDeque::new(),
             last: 0,
-            held: 0,
+            leases: BTreeMap::new(),
+            surplus: (Vec::new(), 0),
+            confirmed: Arc::default(),
             wake: Arc::default(),
         }
     }
@@ -98,6 +105,22 @@ impl Term {
     fn has_confirmed(&self, number: u64) -> bool {
         let first = self.notices.front();
         first.is_none_or(|first| first.number > number)
+    }
+
+    fn confirm(&mut self, number: u64, now: Instant) {
+        while self
+            .notices
+            .front()
+            .is_some_and(|first| first.number <= number)
+        {
+            self.notices.pop_front();
+        }
+        // A client that polls and does not confirm would delay changes for ever.
+        self.is_last |= self
+            .notices
+            .front()
+            .is_some_and(|first| first.sent + TERM <= now);
+        self.confirmed.notify_waiters();
     }
 }
 
@@ -140,12 +163,15 @@ pub(super) struct Table {
     current: BTreeMap<ClientId, TermId>,
     holders: HashMap<Fact, BTreeMap<TermId, LeaseHolder>>,
     held: usize,
-    /// On a shared store: the leases on files whose holders have let their terms run out, and until
-    /// when removals wait for these clients to ask another server (protocol LE5).
-    missed: BTreeMap<Fact, Instant>,
+    pub(super) held_max: usize,
+    /// The number of leases that were ever granted.
+    granted: u64,
+    /// No term is over before this time.
+    first_end: Instant,
+    /// The terms that are over, but whose leases are still in `holders`.
+    ended: BTreeMap<TermId, holders::Ended>,
     pub(super) writers: Writers,
-    /// When clients with too many leases were last looked for.
-    checked_shares: Instant,
+
     silence: Silence,
     /// When the write leases of clients that are gone were last removed.
     swept: Instant,
@@ -172,9 +198,12 @@ impl Table {
             current: BTreeMap::new(),
             holders: HashMap::new(),
             held: 0,
-            missed: BTreeMap::new(),
+            held_max: holders::HELD_MAX,
+            granted: 0,
+            first_end: now,
+            ended: BTreeMap::new(),
             writers: Writers::default(),
-            checked_shares: now,
+
             silence: Silence::new(now),
             swept: now,
             earlier: Earlier::new(BTreeMap::new(), now),
@@ -217,8 +246,9 @@ impl Table {
         let now = (self.marks.is_some() && super::removes(facts)).then(now)?;
         self.forget_ended(now);
         let files = facts.iter().filter(|fact| matches!(fact, Fact::File(_)));
-        let ends = files.filter_map(|fact| self.missed.get(&fact.lease()));
-        ends.max().copied().filter(|end| *end > now)
+        let ends =
+            files.filter_map(|fact| holders::missed(&self.holders, &self.ended, &fact.lease()));
+        ends.max().filter(|end| *end > now)
     }
 
     /// Takes what a client confirms, and prolongs its term until `until`, or begins the term `new`.
@@ -233,6 +263,7 @@ impl Table {
         now_ns: u64,
     ) -> Begun {
         let heard = self.hears(now);
+        self.first_end = self.first_end.min(if request.ends { now } else { until });
         if request.ends {
             // The client sends no data any more.
             self.end_write_leases(client);
@@ -249,17 +280,7 @@ impl Table {
             if request.has_asked {
                 self.earlier.note_asked(client);
             }
-            let confirmed = request.confirmed;
-            while term
-                .notices
-                .front()
-                .is_some_and(|first| first.number <= confirmed)
-            {
-                term.notices.pop_front();
-            }
-            // A client that polls and does not confirm would delay changes for ever.
-            let first = term.notices.front();
-            term.is_last |= first.is_some_and(|first| first.sent + TERM <= now);
+            term.confirm(request.confirmed, now);
             if request.ends {
                 (term.until, term.has_ended) = (now, true);
                 self.forget_ended(now);
@@ -271,11 +292,11 @@ impl Table {
             }
             if !term.is_last {
                 (term.until, term.heard) = (until, heard);
-                let wake = term.notices.is_empty().then(|| term.wake.clone());
-                return Begun {
-                    reply: self.notices(id),
-                    wake,
-                };
+                let wake = term.wake.clone();
+                self.end_surplus(id, now);
+                let reply = self.notices(id);
+                let wake = reply.notices.is_empty().then_some(wake);
+                return Begun { reply, wake };
             }
         }
         let mut away = None;
@@ -309,9 +330,13 @@ impl Table {
     /// Lets a lease go on whose end the client is about to confirm, because the client has one of
     /// its files open.
     pub(super) fn go_on(&mut self, term: TermId, inode: InodeId) {
-        let holders = self.holders.get_mut(&Fact::Inode(inode).lease());
-        if let Some(holder) = holders.and_then(|holders| holders.get_mut(&term)) {
-            *holder = LeaseHolder::default();
+        let lease = Fact::Inode(inode).lease();
+        if self
+            .holders
+            .get(&lease)
+            .is_some_and(|it| it.contains_key(&term))
+        {
+            self.hold(term, lease);
         }
     }
 
@@ -332,39 +357,34 @@ impl Table {
         }
     }
 
-    /// Removes the terms that are over, with their leases.
+    /// Removes the terms that are over, and some of their leases.
     fn forget_ended(&mut self, now: Instant) {
-        if self.terms.values().all(|term| term.until > now) {
-            return;
-        }
-        let (mut silent, has_others) = (Vec::new(), self.current.len() > 1);
-        let mut run_out = BTreeMap::new();
-        self.terms.retain(|id, term| {
-            let is_over = term.until <= now;
-            if is_over {
-                if self.marks.is_some() && !term.has_ended {
-                    run_out.insert(*id, term.until + RETURN_TIME);
+        if self.first_end <= now {
+            let has_others = self.current.len() > 1;
+            for (id, term) in self.terms.extract_if(.., |_, term| term.until <= now) {
+                if self.current.get(&term.client) == Some(&id) {
+                    self.current.remove(&term.client);
+                    self.silence.term_ended(term.client, term.heard, has_others);
                 }
-                self.held -= term.held;
-                if self.current.get(&term.client) == Some(id) {
-                    silent.push((term.client, term.heard));
-                }
+                self.held -= term.leases.len();
+                let missed_until =
+                    (self.marks.is_some() && !term.has_ended).then_some(term.until + RETURN_TIME);
+                self.ended.insert(
+                    id,
+                    holders::Ended {
+                        missed_until,
+                        leases: term.leases,
+                    },
+                );
             }
-            !is_over
-        });
-        for (client, heard) in silent {
-            self.silence.term_ended(client, heard, has_others);
+            self.first_end = self
+                .terms
+                .values()
+                .map(|term| term.until)
+                .min()
+                .unwrap_or(now);
         }
-        let terms = &self.terms;
-        self.current.retain(|_, term| terms.contains_key(term));
-        self.holders.retain(|lease, holders| {
-            let ends = holders.keys().filter_map(|term| run_out.get(term));
-            if let (Fact::Inodes(_), Some(end)) = (lease, ends.max()) {
-                self.missed.insert(lease.clone(), *end);
-            }
-            holders.retain(|term, _| terms.contains_key(term));
-            !holders.is_empty()
-        });
+        self.drop_ended(holders::STEP, now);
     }
 
     /// Notes that a client is heard, and removes what is over.
@@ -381,7 +401,7 @@ impl Table {
     fn sweep(&mut self, now: Instant) {
         self.swept = now;
         self.busy.prune(now);
-        self.missed.retain(|_, end| *end > now);
+
         // Other servers may hear these clients. Their records decide (`homes`).
         if self.marks.is_some() {
             return;
@@ -577,15 +597,26 @@ impl Table {
         inodes.iter().any(has_other) && self.earlier.assumed(client).is_some()
     }
 
-    /// Removes the notices that need not be waited for any more. Returns until when to wait at most
-    /// for the next one.
-    pub(super) fn still_waits(&self, notified: &mut Notified, now: Instant) -> Option<Instant> {
-        notified.retain(|(id, number)| {
-            let term = self.terms.get(id);
-            term.is_some_and(|term| term.until > now && !term.has_confirmed(*number))
-        });
-        let terms = notified.iter().filter_map(|(id, _)| self.terms.get(id));
-        terms.map(|term| term.until).min()
+    /// Removes notices from the end of the list until one has to be waited for. Returns the end of
+    /// its term, and what ends with the next poll of its client.
+    pub(super) fn still_waits(
+        &self,
+        notified: &mut Notified,
+        now: Instant,
+    ) -> Option<(Instant, OwnedNotified)> {
+        loop {
+            let &(id, number) = notified.last()?;
+            if let Some(term) = self.awaited(id, number, now) {
+                return Some((term.until, term.confirmed.clone().notified_owned()));
+            }
+            notified.pop();
+        }
+    }
+
+    fn awaited(&self, id: TermId, notice: u64, now: Instant) -> Option<&Term> {
+        self.terms
+            .get(&id)
+            .filter(|term| term.until > now && !term.has_confirmed(notice))
     }
 
     /// The last term of a client.

@@ -517,3 +517,36 @@ async fn a_listing_waits_only_once_for_an_old_lease_and_that_of_a_writer_that_ha
         super::recall::RECALL_LIMIT.as_secs()
     );
 }
+
+/// Checks protocol GW8, with a table that has space for 100 leases of each client.
+#[tokio::test(start_paused = true)]
+async fn clients_that_read_more_than_the_table_holds_keep_their_terms() {
+    for count in [200, 2000] {
+        let env = Env::seeded(1);
+        let (leases, most) = (
+            &LeaseServer::new(&env),
+            100 * usize::try_from(count).unwrap(),
+        );
+        leases.table.lock().held_max = most;
+        let read = |number: u64| async move {
+            let mut client = Client::new(leases, ClientId(number.into())).await;
+            let term = client.last.term;
+            for file in 0..300 {
+                assert!(client.reads(&Fact::Inode(InodeId((1 + number + file) << 8))));
+                while file % 10 == 0 && !client.poll().await.is_empty() {}
+            }
+            assert_eq!(client.last.term, term);
+        };
+        futures::future::join_all((0..count).map(read)).await;
+
+        env.sleep(2 * TERM).await;
+        let mut stored = leases.table.lock().counts().1;
+        assert!((most / 2..most).contains(&stored));
+        while stored > 0 {
+            Client::new(leases, READER).await;
+            let left = leases.table.lock().counts().1;
+            assert!((1..10_000).contains(&(stored - left)));
+            stored = left;
+        }
+    }
+}

@@ -37,7 +37,7 @@ use crate::store;
 const CURRENT: &str = "kv";
 const NEXT: &str = "kv.new";
 const OLD: &str = "kv.old";
-const CHOSEN: &str = "CONTINUE";
+pub(super) const CHOSEN: &str = "CONTINUE";
 /// How long the last readers of a store that is closed have to end, and how often that is checked.
 const RELEASE_LIMIT: Duration = Duration::from_secs(10);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(10);

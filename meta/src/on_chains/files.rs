@@ -74,7 +74,7 @@ pub(super) async fn length(storage: &StorageClient, file: &NamespaceFile) -> Res
 
 impl Files {
     /// A map that has all changes so far.
-    pub(super) async fn fresh_map(&self) -> Result<Arc<RoutingInfo>, Status> {
+    pub(crate) async fn fresh_map(&self) -> Result<Arc<RoutingInfo>, Status> {
         let deadline = self.env.now() + MANAGER_LIMIT;
         let version = self.mgmtd.call::<TakeVersion>(&(), deadline).await?;
         self.map_with(version).await
@@ -330,11 +330,19 @@ impl Files {
             namespace,
             before: before.map(StoredNamespace::newest),
             files: files.clone(),
+            store_count: 0,
         };
+        self.send_record(&request).await
+    }
+
+    pub(super) async fn send_record(
+        &self,
+        request: &RecordStoredNamespaceRequest,
+    ) -> Result<(), Status> {
         let version = self
             .mgmtd
             .call_within::<RecordStoredNamespace>(
-                &request,
+                request,
                 self.env.now() + MANAGER_LIMIT,
                 MANAGER_ATTEMPT,
             )
@@ -367,10 +375,10 @@ impl Files {
                     .await?
                     .files
                 {
-                    if id < files.newest() && files.files().all(|file| file.id != id) {
+                    if files.has_replaced(id) {
                         // The first chunk goes first (`exists`).
                         self.storage.remove_some_from(*chain, id, 0..=0).await?;
-                        self.storage.remove_from(*chain, id).await?;
+                        self.storage.remove_file(*chain, id).await?;
                     }
                 }
                 Ok(())

@@ -139,6 +139,9 @@ impl LogKeeper {
         if self.files.fresh_map().await?.stored.is_some() {
             return Ok(());
         }
+        crate::startup::fence::check_not_moved(&self.env, &self.files.mgmtd)
+            .await
+            .map_err(Failure::Other)?;
         let found = match found {
             Some(found) => found,
             None => {

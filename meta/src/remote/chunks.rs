@@ -15,8 +15,13 @@ use types::{
     layer::{Layer, Stack},
     layout::Layout,
     routing::RoutingInfo,
-    rpc::mover::EncodeRequest,
-    rpc::storage::{FoundChunk, HeldOfFile, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
+    rpc::{
+        mover::EncodeRequest,
+        storage::{
+            FoundChunk, HeldOfFile, LastChunk, ListFilesReply, Marker, MeasureFilesReply, Removal,
+            Removed,
+        },
+    },
     status::{Status, StatusCode},
     version::ChunkVersion,
 };
@@ -24,8 +29,8 @@ use types::{
 /// The chunks of files.
 #[async_trait]
 pub trait Chunks: Send + Sync + fmt::Debug + 'static {
-    /// Removes the chunks of a file that has no writers any more; returns how many there were.
-    async fn remove(&self, inode: InodeId, layout: &Layout) -> Result<u64, Status>;
+    /// Removes chunks of removed files for a short time, and returns a result for each.
+    async fn remove(&self, removals: &[Removal]) -> Vec<Result<Removed, Status>>;
 
     /// Finds the chunks of a file from the one that would hold the byte at offset `length`. Also
     /// returns whether there may be more.
@@ -65,9 +70,6 @@ pub trait Chunks: Send + Sync + fmt::Debug + 'static {
 
     /// Removes the chunks of a file from one chain; returns how many there were.
     async fn remove_from(&self, chain: ChainId, inode: InodeId) -> Result<u64, Status>;
-
-    /// Whether a chain has chunks of a file.
-    async fn has_chunks_on(&self, chain: ChainId, inode: InodeId) -> Result<bool, Status>;
 
     /// Sets the markers of layers on one chain, and returns the last chunk of each there
     /// (protocol LY4).
@@ -114,26 +116,6 @@ pub(crate) async fn lengths_of(
         .all(layout)
         .map(|(layer, layout)| chunks.lengths(layer, layout));
     futures::future::try_join_all(Vec::from_iter(lists)).await
-}
-
-/// Removes the chunks of a layer from a chain. Readers that still know the layer then get an error
-/// instead of zeros (protocol LY8).
-pub(crate) async fn retire_on(
-    chunks: &dyn Chunks,
-    chain: ChainId,
-    layer: InodeId,
-) -> Result<u64, Status> {
-    chunks.seal_on(chain, &[layer], Marker::Retired).await?;
-    chunks.remove_from(chain, layer).await
-}
-
-/// Removes the chunks of a removed file from a chain. A server may have sealed them, and died
-/// before it stored that.
-pub async fn remove_on(chunks: &dyn Chunks, chain: ChainId, inode: InodeId) -> Result<u64, Status> {
-    match chunks.remove_from(chain, inode).await {
-        Err(status) if status.code == StatusCode::Sealed => retire_on(chunks, chain, inode).await,
-        removed => removed,
-    }
 }
 
 /// Chunks in memory without content, all on one chain. Tests can make the calls fail.
@@ -223,8 +205,8 @@ impl MemChunks {
         self.markers.lock().get(&layer).copied()
     }
 
-    fn check_unsealed(&self, layer: InodeId, is_refused: fn(Marker) -> bool) -> Result<(), Status> {
-        if self.marker(layer).is_some_and(is_refused) {
+    fn check_unsealed(&self, layer: InodeId) -> Result<(), Status> {
+        if self.marker(layer).is_some() {
             Err(Status::new(StatusCode::Sealed, "the layer is sealed"))
         } else {
             Ok(())
@@ -273,10 +255,6 @@ impl MemChunks {
 
 #[async_trait]
 impl Chunks for MemChunks {
-    async fn has_chunks_on(&self, _chain: ChainId, inode: InodeId) -> Result<bool, Status> {
-        self.check().map(|()| !self.of(inode, 0).is_empty())
-    }
-
     async fn seal_on(
         &self,
         _chain: ChainId,
@@ -364,8 +342,22 @@ impl Chunks for MemChunks {
         })))
     }
 
-    async fn remove(&self, inode: InodeId, _layout: &Layout) -> Result<u64, Status> {
-        self.remove_from(CHAIN, inode).await
+    async fn remove(&self, removals: &[Removal]) -> Vec<Result<Removed, Status>> {
+        let remove = |&Removal {
+                          inode, is_layer, ..
+                      }| {
+            self.check()?;
+            let chunks = self.of(inode, 0).len() as u64;
+            if chunks > 0 && (is_layer || self.marker(inode).is_some()) {
+                self.markers.lock().insert(inode, Marker::Retired);
+            }
+            self.chunks.lock().retain(|id, _| id.inode != inode);
+            Ok(Removed {
+                chunks,
+                is_done: true,
+            })
+        };
+        removals.iter().map(remove).collect()
     }
 
     async fn files_on(&self, chain: ChainId, from: ChunkId) -> Result<ListFilesReply, Status> {
@@ -405,15 +397,15 @@ impl Chunks for MemChunks {
     }
 
     async fn remove_from(&self, chain: ChainId, inode: InodeId) -> Result<u64, Status> {
-        self.check()?;
-        if chain != CHAIN && self.marker(inode).is_none() {
-            return Ok(0);
-        }
-        self.check_unsealed(inode, |marker| marker == Marker::Sealed)?;
-        let mut chunks = self.chunks.lock();
-        let before = chunks.len();
-        chunks.retain(|id, _| id.inode != inode);
-        Ok((before - chunks.len()) as u64)
+        Ok(self
+            .remove(&[Removal {
+                chain,
+                inode,
+                is_layer: false,
+            }])
+            .await
+            .remove(0)?
+            .chunks)
     }
 
     async fn behind(
@@ -448,7 +440,7 @@ impl Chunks for MemChunks {
     ) -> Result<(), Status> {
         self.check()?;
         self.wait(Step::Cut).await;
-        self.check_unsealed(inode, |_| true)?;
+        self.check_unsealed(inode)?;
         let Some((first, kept)) = boundary(layout, length) else {
             return Ok(());
         };

@@ -13,10 +13,12 @@ use types::{
     layout::Layout,
     node::{NodeKind, NodeStatus},
     routing::RoutingInfo,
-    rpc::mover::EncodeRequest,
     rpc::{
         mgmtd::{GetSpace, ListClientSessions, SpaceReply, TakeVersion},
-        storage::{FoundChunk, LastChunk, ListFilesReply, Marker, MeasureFilesReply},
+        mover::EncodeRequest,
+        storage::{
+            FoundChunk, LastChunk, ListFilesReply, Marker, MeasureFilesReply, Removal, Removed,
+        },
     },
     session::ClientSession,
     status::{Status, StatusCode},
@@ -33,8 +35,8 @@ const _: () = assert!(exceeds(OPERATION_LIMIT, &[CHUNKS_LIMIT]));
 
 #[async_trait]
 impl Chunks for StorageClient {
-    async fn remove(&self, inode: InodeId, layout: &Layout) -> Result<u64, Status> {
-        self.remove_chunks(inode, layout, 0..=u32::MAX).await
+    async fn remove(&self, removals: &[Removal]) -> Vec<Result<Removed, Status>> {
+        self.remove_files(removals).await
     }
 
     async fn behind(
@@ -77,11 +79,7 @@ impl Chunks for StorageClient {
     }
 
     async fn remove_from(&self, chain: ChainId, inode: InodeId) -> Result<u64, Status> {
-        StorageClient::remove_from(self, chain, inode).await
-    }
-
-    async fn has_chunks_on(&self, chain: ChainId, inode: InodeId) -> Result<bool, Status> {
-        StorageClient::has_chunks_on(self, chain, inode).await
+        self.remove_file(chain, inode).await
     }
 
     async fn seal_on(

@@ -1,6 +1,6 @@
 //! Chooses the chains of new files.
 //!
-//! Files start at consecutive positions of the chain table, so that small files spread evenly. A
+//! Files start at all positions of the chain table in turn, so that small files spread evenly. A
 //! random seed orders the stripe of each file, so that files which are written at the same time do
 //! not load the same chains one after the other. Chains that accept no writes or have little space
 //! are avoided where possible (protocol P2).
@@ -76,6 +76,20 @@ impl ChainPicker {
         count
     }
 
+    /// The next of `count` positions. The step is at least the stripe, so that files which are made
+    /// in a row share no chain. It is coprime to `count`, so all are reached (protocol GW10).
+    fn next_base(&self, stripe_size: u32, count: u32) -> Option<u32> {
+        fn common_divisor(a: u32, b: u32) -> u32 {
+            a.checked_rem(b).map_or(a, |rest| common_divisor(b, rest))
+        }
+        let step = (stripe_size..=count + 1).find(|step| common_divisor(count, *step) == 1)?;
+        let number = u64::from(self.next_base.fetch_add(1, Ordering::Relaxed));
+        (number * u64::from(step))
+            .checked_rem(count.into())?
+            .try_into()
+            .ok()
+    }
+
     /// A layout for a new file on the newest version of its table. Values of `inherited` take
     /// precedence over the configured ones. `None` when the table is missing, empty or coded.
     pub fn pick(
@@ -91,7 +105,7 @@ impl ChainPicker {
         let count = u32::try_from(table.chains.len()).ok().filter(|n| *n > 0)?;
         let wanted = inherited.map_or(self.stripe_size, |layout| layout.stripe_size);
         let stripe_size = wanted.clamp(1, count.min(STRIPE_SIZE_MAX));
-        let next = self.next_base.fetch_add(1, Ordering::Relaxed) % count;
+        let next = self.next_base(stripe_size, count)?;
         let judge = Judge {
             routing,
             short_of_space: self.short_of_space.lock().clone(),
@@ -139,10 +153,7 @@ impl ChainPicker {
                 .unwrap_or(0)
         };
         let wanted = self.stripe_size.min(coding.stripes()).min(count);
-        let first = self
-            .next_base
-            .fetch_add(1, Ordering::Relaxed)
-            .checked_rem(count)?;
+        let first = self.next_base(wanted, count)?;
         let (base, stripe_size) = [0, 1].into_iter().find_map(|allowed| {
             let base = (first..first + count).find(|it| flaw(*it) <= allowed)?;
             let end = (base..base + wanted)
@@ -483,5 +494,18 @@ mod tests {
         bad = good;
         bad.chunk_size = 3;
         assert!(!is_usable(&routing, &bad));
+    }
+
+    #[test]
+    fn files_in_a_row_share_no_chain_and_begin_at_each_one() {
+        for count in [960, 9600] {
+            let picker = ChainPicker::new(1 << 20, 16, 7);
+            let bases = Vec::from_iter((0..count).map(|_| picker.next_base(16, count).unwrap()));
+            let chains = bases[..20]
+                .iter()
+                .flat_map(|base| (*base..base + 16).map(|it| it % count));
+            assert_eq!(BTreeSet::from_iter(chains).len(), 20 * 16);
+            assert_eq!(BTreeSet::from_iter(bases).len(), count as usize);
+        }
     }
 }

@@ -29,14 +29,6 @@ use types::{
 
 use crate::{error::MetaError, remote::cluster::Cluster, store::server::id_block};
 
-/// The bits of the index in an id. A server that creates 10,000 files per second needs a new block
-/// every 100 s. With larger blocks, the ids of small clusters would soon be too large for old
-/// 32-bit programs.
-const INDEX_BITS: u32 = 20;
-
-/// The number of ids in a block.
-pub(crate) const BLOCK_IDS: u64 = 1 << INDEX_BITS;
-
 /// How often this server records what it has handed out. This is longer than any request takes.
 const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -118,10 +110,10 @@ impl InodeIds {
         }
         let mut current = self.block.lock();
         let block = current.as_mut()?;
-        let id = InodeId(block.number * BLOCK_IDS + block.next);
+        let id = InodeId(block.number * InodeId::BLOCK + block.next);
         groups.insert(client, id.0 + 1..id.0 + NEIGHBOURS);
         block.next += NEIGHBOURS;
-        if block.next == BLOCK_IDS {
+        if block.next == InodeId::BLOCK {
             self.used_up.lock().extend(current.take());
         }
         Some(id)
@@ -130,7 +122,7 @@ impl InodeIds {
     async fn take_block(&self, deadline: Instant) -> Result<Block, MetaError> {
         loop {
             let number = self.cluster.take_version(deadline).await?.0;
-            if number >= InodeId::CACHED / BLOCK_IDS {
+            if number >= InodeId::CACHED / InodeId::BLOCK {
                 let why = "all inode ids were handed out";
                 return Err(Status::new(StatusCode::NoSpace, why).into());
             }
@@ -183,7 +175,7 @@ impl InodeIds {
                 known.count = count;
             }
             known.next = next;
-            if known.count == BLOCK_IDS {
+            if known.count == InodeId::BLOCK {
                 self.forget(number);
             }
         }
@@ -199,8 +191,8 @@ impl InodeIds {
 
 /// Returns whether a store with these blocks (`id_block::load_all`) has seen an inode.
 pub fn is_known(blocks: &BTreeMap<u64, u64>, inode: InodeId) -> bool {
-    let count = blocks.get(&((inode.0 & !InodeId::CACHED) / BLOCK_IDS));
-    count.is_some_and(|count| inode.0 % BLOCK_IDS < *count)
+    let (block, index) = inode.in_block();
+    blocks.get(&block).is_some_and(|count| index < *count)
 }
 
 /// Periodically records which ids were handed out.

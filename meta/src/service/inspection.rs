@@ -3,16 +3,20 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use kv::{Kv as _, ReadMode};
+use kv::{Kv as _, ReadMode, Transaction};
 use net::Router;
 use types::{
     id::InodeId,
     inode::FileKind,
     limit::Amount,
-    rpc::meta::{
-        BeginCheck, FileState, InspectFile, IsLayerUsed, SumUsage, UsageReply, UsageRequest,
+    rpc::{
+        meta::{
+            BeginCheck, FileState, FindGone, InspectFile, IsLayerUsed, SumUsage, UsageReply,
+            UsageRequest,
+        },
+        storage::BATCH_LENGTH_MAX,
     },
-    status::Status,
+    status::{Status, StatusCode},
 };
 
 use super::Namespace;
@@ -26,6 +30,7 @@ const BUDGET: (Duration, usize) = (Duration::from_millis(100), 1024);
 
 pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
     Router::with_state(namespace)
+        .on::<FindGone, _>(async |namespace, ids, _| Ok(find_gone(&namespace, &ids).await?))
         .on::<IsLayerUsed, _>(async |namespace, request, incoming| {
             check_caller(&incoming.caller)?;
             let holders = store::filesets::references::holders(
@@ -50,6 +55,37 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
             check_caller(&incoming.caller)?;
             Ok(sum_up(&namespace, request).await?)
         })
+}
+
+/// The ids among these that no record names (protocol GW1).
+async fn find_gone(namespace: &Namespace, ids: &[InodeId]) -> Result<Vec<InodeId>, MetaError> {
+    if ids.len() > BATCH_LENGTH_MAX {
+        return Err(
+            Status::new(StatusCode::InvalidArgument, "the request has too many ids").into(),
+        );
+    }
+    let (txn, mut gone) = (&mut *namespace.kv.begin(), Vec::new());
+    kv::rehearse(txn, ids, |txn, id| Box::pin(is_gone(txn, *id))).await;
+    for &id in ids {
+        gone.extend(is_gone(txn, id).await?.then_some(id));
+    }
+    Ok(gone)
+}
+
+async fn is_gone(txn: &mut dyn Transaction, id: InodeId) -> Result<bool, MetaError> {
+    let (mode, block) = (
+        ReadMode::Snapshot,
+        store::server::id_block::key(id.in_block().0),
+    );
+    // A file with layers can outlive the one that has its id.
+    let is_ordinary = store::inode::load(txn, id, mode)
+        .await?
+        .is_some_and(|it| !it.has_layers());
+    Ok(!is_ordinary
+        && store::filesets::references::holders(txn, id, mode)
+            .await?
+            .is_empty()
+        && txn.get(&block, mode).await?.is_some())
 }
 
 async fn inspect(namespace: &Namespace, id: InodeId) -> Result<Option<FileState>, MetaError> {

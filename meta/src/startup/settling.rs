@@ -30,6 +30,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
+use super::fence::{self, Fence};
 use crate::{
     leases::shared::Refuse,
     store::{bootstrap, server::format::Owner},
@@ -57,6 +58,8 @@ pub(crate) struct Settling {
     routing: RoutingCache,
     readiness: Readiness,
     permit: Permit,
+    /// For a store in FoundationDB.
+    fence: Option<Fence>,
 }
 
 impl Settling {
@@ -81,6 +84,16 @@ impl Settling {
             routing: routing.clone(),
             readiness: readiness.clone(),
             permit,
+            fence: None,
+        }
+    }
+
+    /// An older copy is settled too, so that the managers hear why the server cannot use it.
+    pub(crate) fn with(self, fence: Option<Fence>) -> Self {
+        Self {
+            kv: fence.as_ref().map_or(self.kv, |it| it.unchecked.clone()),
+            fence,
+            ..self
         }
     }
 
@@ -95,6 +108,9 @@ impl Settling {
             ));
         }
         check(&self.location, found, cluster, map.namespace)?;
+        if self.fence.is_none() {
+            fence::check_not_moved(&self.env, &self.mgmtd).await?;
+        }
         self.permit.claim().await?;
         if map.namespace.is_some() {
             return Ok(());
@@ -130,7 +146,13 @@ impl Worker for Settling {
         let Some(cluster) = map.cluster else {
             return Next::Again;
         };
-        match self.settle(cluster, &map).await {
+        let mut settled = self.settle(cluster, &map).await;
+        if let Some(fence) = self.fence.as_ref().filter(|_| settled.is_ok()) {
+            settled = fence.raise(&self.mgmtd).await.map_err(|error| {
+                format!("cannot compare the store with what the managers know: {error}")
+            });
+        }
+        match settled {
             Ok(()) => {
                 self.readiness.ready(CONDITION);
                 self.permit.verdict.send_replace(Verdict {

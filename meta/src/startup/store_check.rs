@@ -135,6 +135,7 @@ impl Worker for StoreCheck {
         let (kv, leases) = (&self.namespace.kv, &self.namespace.leases);
         let (checked, peers) = (self.check(kv).await, leases.peers());
         let failure = checked.as_ref().err().map(|error| match peers {
+            Some(_) if super::fence::is_refusal(error) => error.to_string(),
             Some(_) => format!("cannot read {}: {error}; {ADVICE}", self.location),
             None => error.to_string(),
         });

@@ -36,7 +36,9 @@ use super::{
 use crate::error::MetaError;
 
 /// The prefixes of the records that are not decoded.
-const OTHER_PREFIXES: [[u8; 4]; 21] = [
+const OTHER_PREFIXES: [[u8; 4]; 23] = [
+    super::server::orphan_search::KEY,
+    super::server::standing::KEY,
     format::KEY,
     limit::COUNTS.prefix,
     limit::LAST_USE,

@@ -6,4 +6,6 @@ pub mod id_block;
 pub mod last_backup;
 pub mod leased;
 pub mod mark;
+pub(crate) mod orphan_search;
 pub mod process;
+pub(crate) mod standing;

@@ -219,7 +219,7 @@ pub(super) async fn first(
 }
 
 /// Reads a record of any kind.
-pub(super) async fn load<V: Versioned>(
+pub(crate) async fn load<V: Versioned>(
     txn: &mut dyn Transaction,
     key: &[u8],
     mode: ReadMode,

@@ -154,6 +154,9 @@ impl Reports {
             details.awaiting_restart.clear();
             details.quotas.clear();
             details.failing_work.clear();
+            for disk in &mut details.disks {
+                (disk.memory_percent, disk.is_scrub_late) = (0, false);
+            }
             details.failed_paths.clear();
             (details.panic_count, details.retransmitted) = (0, 0);
             details

@@ -28,6 +28,19 @@ impl Manager {
         recorded.await.map(drop)
     }
 
+    /// See `RaiseStoreCount`.
+    pub(crate) async fn raise_store_count(
+        &self,
+        request: types::rpc::mgmtd::StoreCount,
+        deadline: Instant,
+    ) -> Result<u64, Status> {
+        if self.lead(|_, cluster, _| request.count > cluster.store_count)? {
+            self.propose(Command::RaiseStoreCount(request), deadline)
+                .await?;
+        }
+        Ok(self.cluster().store_count)
+    }
+
     /// See `RecordStoredNamespace`.
     pub(crate) async fn record_stored(
         &self,

@@ -25,10 +25,11 @@ use types::{
             FollowRouting, ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
             HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
             ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
-            RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager, RemovePrincipal,
-            RemoveTarget, RenewKey, ReportUsage, ReportWaits, RotateChain, SendDetails,
-            SendFilesets, SendHeartbeat, SendReport, SetAdmission, SetEncryption, SetGrant,
-            SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals, WatchRouting,
+            RaiseStoreCount, RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager,
+            RemovePrincipal, RemoveTarget, RenewKey, ReportUsage, ReportWaits, RotateChain,
+            SendDetails, SendFilesets, SendHeartbeat, SendReport, SetAdmission, SetEncryption,
+            SetGrant, SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals,
+            WatchRouting,
         },
     },
     status::Status,
@@ -236,6 +237,12 @@ fn namespace_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
             let client = incoming.identified.as_deref();
             manager.pace(client, Paced::Entry).await?;
             manager.record_namespace(namespace, incoming.deadline).await
+        })
+        .on::<RaiseStoreCount, _>(async |manager, request, incoming| {
+            manager
+                .pace(incoming.identified.as_deref(), Paced::Entry)
+                .await?;
+            manager.raise_store_count(request, incoming.deadline).await
         })
         .on::<RecordStoredNamespace, _>(async |manager, request, incoming| {
             manager

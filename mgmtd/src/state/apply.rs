@@ -53,6 +53,7 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
         Command::Found { id, level } => name_cluster(cluster, *id, *level),
         Command::RecordNamespace(id) => record_namespace(cluster, *id),
         Command::RecordStoredNamespace(request) => record_stored(cluster, request),
+        Command::RaiseStoreCount(request) => raise_store_count(cluster, *request),
         Command::FinishRenewal(key) => Ok(finish_renewal(cluster, *key)),
         Command::Enroll(node, key) => Ok(enroll(cluster, *node, *key)),
         Command::Protect(principals) => begin(cluster, principals),
@@ -280,7 +281,8 @@ fn record_stored(
     let is_in_order = new.files().all(|file| {
         Some(file.id) > newest || old.is_some_and(|old| old.files().any(|it| it == file))
     });
-    if newest != request.before || Some(new.newest()) <= newest || !is_in_order {
+    let is_elsewhere = old.is_none() && request.store_count != cluster.store_count;
+    if newest != request.before || is_elsewhere || Some(new.newest()) <= newest || !is_in_order {
         return Err(refuse(
             StatusCode::Conflict,
             "another metadata server has recorded other files of the namespace".to_owned(),
@@ -299,6 +301,24 @@ fn record_stored(
     record_namespace(cluster, request.namespace)?;
     cluster.routing_mut().stored = Some(new.clone());
     Ok(true)
+}
+
+fn raise_store_count(
+    cluster: &mut Cluster,
+    request: types::rpc::mgmtd::StoreCount,
+) -> Result<bool, Outcome> {
+    let stored = cluster.routing.stored.as_ref().map(|it| it.newest());
+    if stored.is_some() {
+        if stored != request.replaces {
+            return Err(refuse(
+                StatusCode::Conflict,
+                "the namespace is in use on the chains".to_owned(),
+            ));
+        }
+        cluster.routing_mut().stored = None;
+    }
+    cluster.store_count = cluster.store_count.max(request.count);
+    Ok(stored.is_some())
 }
 
 /// Carries out a request at most once: a retry gets the result of the first attempt.

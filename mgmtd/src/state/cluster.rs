@@ -70,6 +70,8 @@ pub(crate) struct Cluster {
     pub(crate) settings: BTreeMap<SettingKey, String>,
     /// The maps from which the present one descends.
     pub(crate) lineage: Lineage,
+    /// See `RaiseStoreCount`. It changes often, so it is not in the map.
+    pub(crate) store_count: u64,
 }
 
 /// See `Cluster::left_at`. The versions of chains begin at 1.
@@ -96,6 +98,7 @@ impl Default for Cluster {
             level: 0,
             settings: BTreeMap::new(),
             lineage: Lineage::default(),
+            store_count: 0,
         }
     }
 }
@@ -441,7 +444,7 @@ mod tests {
         let bytes = codec::encode(&cluster);
         assert_eq!(codec::decode::<Cluster>(&bytes).unwrap(), cluster);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let pinned = "0c00030000010707000103613a3101017201000001010107020101090101010101010001010001030103010101000202010703010405010101010101010000000000000000000000000000000000000000000002010002ae88fabb0a";
+        let pinned = "0c00030000010707000103613a3101017201000001010107020101090101010101010001010001030103010101000202010703010405010101010101010000000000000000000000000000000000000000000002010002ae88fabb0a00";
         assert_eq!(hex, pinned);
     }
 }

@@ -85,6 +85,8 @@ pub(crate) enum Command {
         /// The previous process may still run, so the node must have no lease.
         needs_failure: bool,
     },
+    /// See the request with this name.
+    RaiseStoreCount(types::rpc::mgmtd::StoreCount),
 }
 
 /// A step of the scheduler (see `schedule`).

@@ -6,11 +6,15 @@
 //! Invariant: `by_free` of a class contains exactly its groups with a free slot, and `used_bytes`
 //! is the sum over all slots in use. `check` verifies both.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use crate::group::{GroupId, Position, SLOTS_PER_GROUP, SizeClass, SlotIndex};
+use common::env::Instant;
 
-const HALF: u16 = SLOTS_PER_GROUP / 2;
+use crate::group::{GROUP_SLOTS_MAX, GROUP_SLOTS_MIN, GroupId, Position, SizeClass, SlotIndex};
 
 /// An empty group is kept for the next chunk of its class if its file is not larger than this. This
 /// saves creating a file and wastes little space.
@@ -20,15 +24,19 @@ const KEPT_BYTES_MAX: u64 = 64 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Allocator {
     classes: BTreeMap<SizeClass, Class>,
+    /// The size to which a group may grow, unless that is too little for the fewest slots.
+    group_bytes: u64,
     used_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct Class {
     groups: BTreeMap<u32, Group>,
+    /// The number of slots in each of them.
+    slots: u32,
     /// (number of free slots, group number) of each group with a free slot. The first one is the
     /// fullest.
-    by_free: BTreeSet<(u16, u32)>,
+    by_free: BTreeSet<(u32, u32)>,
     /// Larger than every group number used since the start. A `u64`, so that it can exceed the
     /// largest group number.
     next_number: u64,
@@ -36,8 +44,14 @@ struct Class {
 
 #[derive(Debug, Default)]
 struct Group {
-    taken: [u64; 4],
-    taken_count: u16,
+    /// One bit for each slot, up to the highest one that was in use.
+    taken: Vec<u64>,
+    /// So many words at its start have no free slot.
+    full_words: u32,
+    slots: u32,
+    taken_count: u32,
+    /// Since when it is known to be empty.
+    emptied: Option<Instant>,
     /// The current size of the file.
     file_bytes: u64,
     /// The size of the file that survives a crash.
@@ -45,22 +59,32 @@ struct Group {
 }
 
 impl Group {
-    fn free_count(&self) -> u16 {
-        SLOTS_PER_GROUP - self.taken_count
+    fn free_count(&self) -> u32 {
+        self.slots - self.taken_count
+    }
+
+    fn word(&self, index: u32) -> u64 {
+        self.taken.get(index as usize).copied().unwrap_or(0)
     }
 
     fn is_taken(&self, slot: SlotIndex) -> bool {
-        self.taken[usize::from(slot.0 / 64)] >> (slot.0 % 64) & 1 == 1
+        self.word(slot.0 / 64) >> (slot.0 % 64) & 1 == 1
     }
 
     fn flip(&mut self, slot: SlotIndex) {
-        self.taken[usize::from(slot.0 / 64)] ^= 1 << (slot.0 % 64);
+        let index = slot.0 / 64;
+        self.taken
+            .resize(self.taken.len().max(index as usize + 1), 0);
+        self.taken[index as usize] ^= 1 << (slot.0 % 64);
+        (self.full_words, self.emptied) = (self.full_words.min(index), None);
+        while self.word(self.full_words) == u64::MAX {
+            self.full_words += 1;
+        }
     }
 
     fn lowest_free(&self) -> Option<SlotIndex> {
-        (0..=u8::MAX)
-            .map(SlotIndex)
-            .find(|&slot| !self.is_taken(slot))
+        let slot = self.full_words * 64 + self.word(self.full_words).trailing_ones();
+        (slot < self.slots).then_some(SlotIndex(slot))
     }
 }
 
@@ -74,12 +98,41 @@ pub(crate) enum Released {
 }
 
 impl Allocator {
+    /// Begins with these files and no slot in use. A file that is larger than `group_bytes`, as
+    /// after the disk has become smaller, sets the size for its class.
+    pub(crate) fn new(group_bytes: u64, groups: &[(GroupId, u64)]) -> Self {
+        let (mut allocator, mut groups) = (
+            Self {
+                group_bytes,
+                ..Self::default()
+            },
+            groups.to_vec(),
+        );
+        groups.sort_by_key(|(_, file_bytes)| Reverse(*file_bytes));
+        for (group, file_bytes) in groups {
+            allocator.add_group(group, file_bytes);
+        }
+        allocator
+    }
+
+    /// The size to which the groups of a class grow.
+    pub(crate) fn group_bytes(&self, class: SizeClass) -> u64 {
+        self.classes.get(&class).map_or(0, |it| u64::from(it.slots)) * u64::from(class.slot_bytes())
+    }
+
     /// Adds a group without slots in use. Until the group is synced, a crash may shorten its file.
     pub(crate) fn add_group(&mut self, group: GroupId, file_bytes: u64) {
         let class = self.classes.entry(group.class).or_default();
         class.next_number = class.next_number.max(u64::from(group.number) + 1);
+        if class.groups.is_empty() {
+            let slots = self.group_bytes.max(file_bytes) / u64::from(group.class.slot_bytes());
+            class.slots = u32::try_from(slots)
+                .unwrap_or(u32::MAX)
+                .clamp(GROUP_SLOTS_MIN, GROUP_SLOTS_MAX);
+        }
         let added = Group {
             file_bytes,
+            slots: class.slots,
             ..Group::default()
         };
         class.by_free.insert((added.free_count(), group.number));
@@ -116,7 +169,7 @@ impl Allocator {
         let Some(entry) = class.groups.get_mut(&group.number) else {
             return false;
         };
-        if entry.is_taken(slot) {
+        if slot.0 >= entry.slots || entry.is_taken(slot) {
             return false;
         }
         class.by_free.remove(&(entry.free_count(), group.number));
@@ -146,7 +199,7 @@ impl Allocator {
         self.used_bytes -= u64::from(group.class.slot_bytes());
         match entry.taken_count {
             0 => Released::Empty,
-            HALF => Released::HalfEmpty,
+            taken if taken == entry.slots / 2 => Released::HalfEmpty,
             _ => Released::InUse,
         }
     }
@@ -211,14 +264,14 @@ impl Allocator {
     pub(crate) fn compaction_candidates(&self) -> Vec<GroupId> {
         let mut worth = Vec::new();
         for (&class, entry) in &self.classes {
-            let in_use = entry.by_free.range(..(SLOTS_PER_GROUP, 0));
-            let mut free_elsewhere: u32 = in_use.clone().map(|&(free, _)| u32::from(free)).sum();
-            let mut moved: u32 = 0;
+            let in_use = entry.by_free.range(..(entry.slots, 0));
+            let mut free_elsewhere: u64 = in_use.clone().map(|&(free, _)| u64::from(free)).sum();
+            let mut moved: u64 = 0;
             for &(free, number) in in_use.rev() {
-                let taken = SLOTS_PER_GROUP - free;
-                free_elsewhere -= u32::from(free);
-                moved += u32::from(taken);
-                if taken > HALF || moved > free_elsewhere {
+                let taken = entry.slots - free;
+                free_elsewhere -= u64::from(free);
+                moved += u64::from(taken);
+                if taken > entry.slots / 2 || moved > free_elsewhere {
                     break;
                 }
                 worth.push(GroupId { class, number });
@@ -236,7 +289,7 @@ impl Allocator {
         groups: &BTreeSet<GroupId>,
     ) -> Option<Position> {
         let entry = self.classes.get(&class)?;
-        let in_use = entry.by_free.range(..(SLOTS_PER_GROUP, 0));
+        let in_use = entry.by_free.range(..(entry.slots, 0));
         let in_use = in_use.map(|&(_, number)| GroupId { class, number });
         let mut free = in_use
             .filter(|group| !groups.contains(group))
@@ -252,22 +305,29 @@ impl Allocator {
         self.take_at(position).then_some(position)
     }
 
-    /// Removes the empty groups and returns them. With `keeps_one`, a small group of each class
-    /// stays.
-    pub(crate) fn take_empty_groups(&mut self, keeps_one: bool) -> Vec<GroupId> {
+    /// Removes the empty groups and returns them. With `keeps`, which has the present time and a
+    /// duration, they stay for that long, and a small group of each class stays for ever.
+    pub(crate) fn take_empty_groups(&mut self, keeps: Option<(Instant, Duration)>) -> Vec<GroupId> {
         let mut retired = Vec::new();
         for (&class, entry) in &mut self.classes {
-            let empty = entry.by_free.range((SLOTS_PER_GROUP, 0)..);
+            let empty = entry.by_free.range((entry.slots, 0)..);
             let mut empty: Vec<u32> = empty.map(|&(_, number)| number).collect();
             let is_small = |number| {
                 let group: Option<&Group> = entry.groups.get(number);
                 group.is_some_and(|group| group.file_bytes <= KEPT_BYTES_MAX)
             };
-            if keeps_one && let Some(kept) = empty.iter().position(is_small) {
+            if keeps.is_some()
+                && let Some(kept) = empty.iter().position(is_small)
+            {
                 empty.remove(kept);
             }
             for number in empty {
-                entry.by_free.remove(&(SLOTS_PER_GROUP, number));
+                if let Some(((now, time), group)) = keeps.zip(entry.groups.get_mut(&number))
+                    && now < *group.emptied.get_or_insert(now) + time
+                {
+                    continue;
+                }
+                entry.by_free.remove(&(entry.slots, number));
                 entry.groups.remove(&number);
                 retired.push(GroupId { class, number });
             }
@@ -305,7 +365,7 @@ impl Allocator {
             let mut by_free = BTreeSet::new();
             for (&number, group) in &entry.groups {
                 let taken: u32 = group.taken.iter().map(|word| word.count_ones()).sum();
-                if taken != u32::from(group.taken_count) {
+                if taken != group.taken_count {
                     problems.push(format!(
                         "group {class}/{number} has a wrong count of used slots"
                     ));
@@ -343,6 +403,10 @@ mod tests {
         GroupId { class, number }
     }
 
+    fn one() -> Option<(Instant, Duration)> {
+        Some((common::env::Env::real().now(), Duration::ZERO))
+    }
+
     fn healthy(allocator: &Allocator) {
         let mut problems = Vec::new();
         allocator.check(&mut problems);
@@ -377,13 +441,13 @@ mod tests {
         }
         let taken: Vec<Position> = std::iter::from_fn(|| allocator.take(class())).collect();
         assert_eq!(taken.len(), 3 * 256);
-        assert_eq!(allocator.used_bytes(), 3 << 24);
+        assert_eq!(allocator.used_bytes(), 3 << 20);
         let empties = taken
             .iter()
             .filter(|&&position| allocator.release(position) == Released::Empty);
         assert_eq!(empties.count(), 3);
-        assert_eq!(allocator.take_empty_groups(true).len(), 2);
-        assert_eq!(allocator.take_empty_groups(true).len(), 0);
+        assert_eq!(allocator.take_empty_groups(one()).len(), 2);
+        assert_eq!(allocator.take_empty_groups(one()).len(), 0);
         assert_eq!(allocator.new_group(class()).unwrap().number, 3);
         healthy(&allocator);
     }
@@ -394,9 +458,9 @@ mod tests {
         for (number, file_bytes) in [(0, KEPT_BYTES_MAX + 1), (1, KEPT_BYTES_MAX), (2, 0)] {
             allocator.add_group(group(number), file_bytes);
         }
-        assert_eq!(allocator.take_empty_groups(true), [group(0), group(2)]);
+        assert_eq!(allocator.take_empty_groups(one()), [group(0), group(2)]);
         allocator.set_file_bytes(group(1), KEPT_BYTES_MAX + 1);
-        assert_eq!(allocator.take_empty_groups(true), [group(1)]);
+        assert_eq!(allocator.take_empty_groups(one()), [group(1)]);
         healthy(&allocator);
     }
 
@@ -414,7 +478,7 @@ mod tests {
             let mut allocator = Allocator::default();
             for (number, &count) in (0..).zip(counts) {
                 allocator.add_group(group(number), 0);
-                for slot in (0..=u8::MAX).take(count.into()).map(SlotIndex) {
+                for slot in (0..count.into()).map(SlotIndex) {
                     let group = group(number);
                     assert!(allocator.take_at(Position { group, slot }));
                 }
@@ -481,7 +545,7 @@ mod tests {
                     let position = held.swap_remove(pick % held.len());
                     allocator.release(position);
                 }
-                allocator.take_empty_groups(true);
+                allocator.take_empty_groups(one());
             }
             healthy(&allocator);
             prop_assert_eq!(allocator.counts().0, held.len() as u64);

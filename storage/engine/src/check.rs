@@ -31,19 +31,18 @@ use common::{
 };
 use futures::future::BoxFuture;
 
-pub use self::report::{DiskProblem, DiskReport, ProblemKind};
 use crate::{
-    chunk_meta::Record,
     config::{DeviceKind, EngineConfig},
     device::{Device, direct::DirectDevice, files::Files, last_writes},
     engine::{disk_dir, existing_disk_dir},
     error::OpenError,
-    group::{GroupId, SLOTS_PER_GROUP},
+    group::GroupId,
     meta_store::{MetaStore, fjall::FjallStore},
-    open,
-    open::{DiskContents, recovery::Contradiction},
+    open::{self, DiskContents, recovery::Contradiction},
     stored::ChunkKey,
 };
+
+pub use self::report::{DiskProblem, DiskReport, ProblemKind};
 
 /// What a check may change on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,12 +218,7 @@ pub fn check_on<'a>(
         let mut report = count(&read);
         let problems = read.problems.list().iter().map(contradiction);
         report.problems.extend(problems);
-        let chunks: Vec<(ChunkKey, Record)> = read
-            .rebuilt
-            .state
-            .chunks()
-            .map(|(key, record)| (key, record.clone()))
-            .collect();
+
         let context = verify::Context {
             env: env.clone(),
             device: read.slots.device().clone(),
@@ -232,7 +226,7 @@ pub fn check_on<'a>(
             buffers,
             progress: progress.clone(),
         };
-        let verified = verify::verify(&context, chunks).await?;
+        let verified = verify::verify(&context, read.rebuilt.state).await?;
         report.verified_bytes = verified.bytes;
         report.problems.extend(verified.problems);
         Ok(report)
@@ -269,18 +263,22 @@ fn count(read: &DiskContents) -> DiskReport {
         log_entries: read.log_entries as u64,
         ..DiskReport::default()
     };
-    for (_, record) in state.chunks() {
+    for (key, entry) in state.all_after(None) {
+        let meta = state.meta(key.target, entry);
         report.chunks += 1;
-        let committed = record.committed.as_ref();
-        report.bytes += committed.map_or(0, |version| u64::from(version.head.length));
-        report.pending += u64::from(record.pending.is_some());
-        for slot in record.slots() {
+        report.bytes += u64::from(meta.length);
+        report.pending += u64::from(meta.pending.is_some());
+        for position in state.positions(key, entry) {
             report.slots += 1;
-            used_groups.insert(slot.position().group);
+            used_groups.insert(position.group);
         }
     }
     report.unused_groups = report.groups.saturating_sub(used_groups.len() as u64);
-    let slots = report.groups * u64::from(SLOTS_PER_GROUP);
+    let slots: u64 = read
+        .groups
+        .iter()
+        .map(|(group, bytes)| bytes / u64::from(group.class.slot_bytes()))
+        .sum();
     report.free_slots = slots.saturating_sub(report.slots);
     report
 }

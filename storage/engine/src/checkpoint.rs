@@ -25,7 +25,6 @@ use crate::{
     log::{Appended, Log, LogStart, Segment},
     meta_store::{MetaStore, MetaStoreError, RecordChange},
     stored::{ChunkKey, StoredPosition, checksums_to},
-    sums_cache::SumsCache,
 };
 
 /// A checkpoint is due when this fraction of the log has been written.
@@ -37,7 +36,7 @@ const RECORDS_MAX: usize = 32_768;
 pub(crate) struct Checkpointer {
     store: Arc<dyn MetaStore>,
     health: Arc<Health>,
-    sums: SumsCache,
+
     due_bytes: u64,
     /// How long the record store may take to answer.
     limit: Duration,
@@ -77,7 +76,7 @@ impl Checkpointer {
         Self {
             store,
             health,
-            sums: SumsCache::new(config.sums_cache_bytes),
+
             due_bytes: config.log_bytes / LOG_PARTS,
             limit: config.hang_limit(),
             env: env.clone(),
@@ -85,10 +84,6 @@ impl Checkpointer {
             needed: Mutex::default(),
             wake,
         }
-    }
-
-    pub(crate) fn sums(&self) -> &SumsCache {
-        &self.sums
     }
 
     /// Adds the changes of a batch that has become durable.
@@ -151,14 +146,8 @@ impl Checkpointer {
                 reason: format!("the store did not answer within {:?}", self.limit),
             })
         });
-        let records = result.map_err(|error| self.health.fail(error.to_string()))?;
-        for value in records.values() {
-            if let RecordValue::Chunk(record) = value
-                && let Some(committed) = &record.committed
-            {
-                self.sums.note(committed);
-            }
-        }
+        // From now on these records can rest (`state`).
+        drop(result.map_err(|error| self.health.fail(error.to_string()))?);
         self.hold(needed);
         log.release_before(start);
         Ok(())

@@ -1,10 +1,7 @@
 //! The metadata of a chunk: a `Record` in memory, which holds the chunk's slots, and its encoding
 //! on disk (`docs/internals/format/disk.md`).
 //!
-//! The records of all chunks of the disk are in memory, so they are small: about 180 bytes for a
-//! chunk with one version, including its key and its slot. The checksums of blocks, 1 KiB for a
-//! chunk of 1 MiB, are in memory only while they are in use or not yet in the record store
-//! (`sums_cache`).
+//! Only chunks in use have a `Record`. The others have a smaller form (`state`).
 
 use std::sync::Arc;
 
@@ -31,8 +28,7 @@ use crate::{
 const EXISTS: u8 = 1;
 const HAS_TAG: u8 = 2;
 
-/// The metadata of one version, except where its bytes lie. Packed to save memory, because there is
-/// one for each chunk.
+/// The metadata of one version, except where its bytes lie. Packed to save memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     /// Low and high half. A `u128` would align the struct to 16 bytes.
@@ -58,6 +54,15 @@ impl Head {
     /// False if this version removed the chunk.
     pub(crate) fn exists(&self) -> bool {
         self.flags & EXISTS != 0
+    }
+
+    /// Whether both describe one version. It loses its tag when its chunk rests.
+    pub(crate) fn is_same(self, other: Self) -> bool {
+        let untagged = |head: Self| StoredHead {
+            tag: None,
+            ..head.into()
+        };
+        untagged(self) == untagged(other)
     }
 
     pub(crate) fn tag(&self) -> Option<UpdateTag> {

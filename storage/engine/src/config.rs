@@ -28,8 +28,16 @@ pub struct EngineConfig {
     pub queue_depth: u32,
     /// Memory for cached blocks of the record store.
     pub cache_bytes: u64,
-    /// Memory for cached checksums of blocks: 1 KiB for each MiB of chunks in use.
+    /// Memory for chunks in use: 300 bytes each, and 1 KiB of checksums for each MiB.
     pub sums_cache_bytes: u64,
+    /// Memory for the records of all chunks. New chunks are refused when it is nearly used up.
+    pub record_bytes: u64,
+    /// The smallest slot for a chunk.
+    pub slot_bytes_min: u32,
+    /// A group file has a 4,096th of the disk up to this size, and at least 256 slots.
+    pub group_bytes_max: u64,
+    /// Empty group files are kept this long for new chunks, unless space is short.
+    pub keep_empty_seconds: u64,
     /// Size of the log; when half of it is in use, small updates are folded into their slots.
     pub log_bytes: u64,
     /// Updates that change at most this many bytes are written into the log first; 0 disables this.
@@ -50,6 +58,10 @@ impl Default for EngineConfig {
             queue_depth: 128,
             cache_bytes: 4 << 20,
             sums_cache_bytes: 64 << 20,
+            record_bytes: 1 << 50,
+            slot_bytes_min: 4096,
+            group_bytes_max: 16 << 30,
+            keep_empty_seconds: 60,
             log_bytes: 128 << 20,
             small_update_bytes: 64 << 10,
             preallocate_bytes: 16 << 20,

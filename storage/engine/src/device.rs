@@ -162,11 +162,10 @@ pub trait Device: Debug + Send + Sync + 'static {
 }
 
 /// Opens the device for the files of the disk in `dir`.
-pub(crate) async fn open(
-    env: &Env,
-    dir: &Path,
-    config: &EngineConfig,
-) -> io::Result<Arc<dyn Device>> {
+///
+/// # Errors
+/// When the directory cannot be used.
+pub async fn open(env: &Env, dir: &Path, config: &EngineConfig) -> io::Result<Arc<dyn Device>> {
     let depth = config.queue_depth.clamp(1, uring::DEPTH_MAX);
     let files = {
         let dir = dir.to_owned();

@@ -34,17 +34,15 @@ use common::{
 };
 use futures::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore};
-pub use types::rpc::storage::Change;
 use types::{
     checksum::Checksum,
-    chunk::{ChunkId, ChunkMeta, UpdateTag},
+    chunk::{ChunkId, ChunkMeta, MEMORY_PERCENT_MAX, UpdateTag},
     id::{InodeId, TargetId},
+    layout::CHUNK_SIZE_MAX,
     rpc::mgmtd::DiskTimes,
     version::{ChainVersion, ChunkVersion},
 };
 
-pub use self::read::{BatchRead, PlannedRead, Verify};
-pub use self::scrub::{ScrubBudget, ScrubDamage, Scrubbed};
 use self::{compact::Compaction, maintain::Maintenance};
 use crate::{
     checkpoint::Checkpointer,
@@ -59,14 +57,22 @@ use crate::{
     meta_store::{MetaStore, fjall::FjallStore},
     open::{self, Contradictions},
     slots::SlotPool,
-    state::State,
+    state::{LAST, State},
 };
+
+pub use types::rpc::storage::Change;
+
+pub use self::read::{BatchRead, PlannedRead, Verify};
+pub use self::scrub::{ScrubBudget, ScrubDamage, Scrubbed};
 pub use crate::{slots::Space, state::CheckReport, stored::ChunkKey};
 
 /// The role that the `VERSION` file of a disk names.
 const ROLE: &str = "disk";
 /// Increases when a release can no longer read the format of earlier releases.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = 5;
+
+/// The memory for a chunk at rest, with what its page and the allocator waste.
+const RECORD_BYTES: u64 = 50;
 
 /// Locks the directory of a disk. Creates it when it is missing or empty. Blocks the thread.
 ///
@@ -161,6 +167,9 @@ pub(crate) struct Inner {
     /// Updates that change at most this many bytes are written into the log together with their
     /// data.
     pub(crate) small_update_bytes: u32,
+    slot_bytes_min: u32,
+    /// So many records fit into their memory.
+    records_max: u64,
     /// Limits the number of blocks that updates build in memory at the same time.
     build_permits: Semaphore,
     last_blocks: update::LastBlocks,
@@ -317,6 +326,8 @@ impl Engine {
             store,
             store_limit: config.hang_limit(),
             small_update_bytes: config.small_update_bytes,
+            slot_bytes_min: config.slot_bytes_min.min(CHUNK_SIZE_MAX),
+            records_max: (config.record_bytes / RECORD_BYTES).max(1),
             build_permits: Semaphore::new(update::BUILD_BLOCKS_MAX),
             last_blocks: update::LastBlocks::default(),
             wake,
@@ -339,8 +350,8 @@ impl Engine {
     pub fn get(&self, key: ChunkKey) -> Result<Option<ChunkMeta>, EngineError> {
         self.inner.health.check()?;
         let state = self.inner.state.lock();
-        let record = state.target(key.target)?.chunks.get(&key.chunk);
-        Ok(record.map(|record| record.meta(key.chunk)))
+        let entry = state.target(key.target)?.chunks.get(key.chunk);
+        Ok(entry.map(|entry| state.meta(key.target, entry)))
     }
 
     /// The metadata of the chunks of a target in order, starting at `from`. Includes version floors
@@ -354,7 +365,7 @@ impl Engine {
         from: ChunkId,
         limit: usize,
     ) -> Result<Vec<ChunkMeta>, EngineError> {
-        self.list_while(target, from, limit, |_chunk| true)
+        self.list_up_to(target, from, limit, LAST)
     }
 
     /// Like `list`, but only for chunks of the same file as `from`.
@@ -367,21 +378,20 @@ impl Engine {
         from: ChunkId,
         limit: usize,
     ) -> Result<Vec<ChunkMeta>, EngineError> {
-        self.list_while(target, from, limit, |chunk| chunk.inode == from.inode)
+        self.list_up_to(target, from, limit, ChunkId::all_of(from.inode))
     }
 
-    fn list_while(
+    fn list_up_to(
         &self,
         target: TargetId,
         from: ChunkId,
         limit: usize,
-        is_wanted: impl Fn(ChunkId) -> bool,
+        last: ChunkId,
     ) -> Result<Vec<ChunkMeta>, EngineError> {
         self.inner.health.check()?;
         let state = self.inner.state.lock();
-        let chunks = state.target(target)?.from(from);
-        let chunks = chunks.take_while(|(id, _)| is_wanted(*id)).take(limit);
-        Ok(chunks.map(|(id, record)| record.meta(id)).collect())
+        let chunks = state.target(target)?.chunks.between(from, last).take(limit);
+        Ok(chunks.map(|entry| state.meta(target, entry)).collect())
     }
 
     /// Index and length of the highest committed chunk of a file that has bytes. An empty one says
@@ -396,12 +406,15 @@ impl Engine {
     ) -> Result<Option<(u32, u32)>, EngineError> {
         self.inner.health.check()?;
         let state = self.inner.state.lock();
-        let mut chunks = state.target(target)?.of_inode(inode);
-        let existing = chunks.find_map(|(id, record)| {
-            let head = record.committed.as_ref()?.head;
-            (head.exists() && head.length > 0).then_some((id.index, head.length))
-        });
-        Ok(existing)
+        let chunks = state
+            .target(target)?
+            .chunks
+            .between(ChunkId { inode, index: 0 }, ChunkId::all_of(inode));
+        let last = chunks
+            .rev()
+            .map(|entry| state.meta(target, entry))
+            .find(|it| it.length > 0);
+        Ok(last.map(|it| (it.id.index, it.length)))
     }
 
     /// Makes everything that was acknowledged durable, including commits.
@@ -413,9 +426,29 @@ impl Engine {
         self.inner.committer.flush().wait(&self.inner.health).await
     }
 
-    /// The space usage of the disk.
+    /// The space usage of the disk. If half of the memory for records is in use, the capacity is at
+    /// most what chunks like the present ones can take with all of it (protocol GW6).
     pub fn space(&self) -> Space {
-        self.inner.slots.space()
+        let mut space = Space {
+            memory_percent: self.inner.memory_percent(),
+            ..self.inner.slots.space()
+        };
+        if space.memory_percent >= 50 {
+            let possible = space.used_bytes * MEMORY_PERCENT_MAX
+                / space.memory_percent.min(MEMORY_PERCENT_MAX);
+            space.capacity_bytes = space.capacity_bytes.min(possible);
+        }
+        space
+    }
+
+    /// The number of records of chunks, including removed ones.
+    pub fn records(&self) -> u64 {
+        self.inner.state.lock().records
+    }
+
+    /// The directory of a real disk.
+    pub fn dir(&self) -> Option<&DataDir> {
+        self.inner.dir.as_ref()
     }
 
     /// Asks the file system how much space it has left. If it does not say, the last measurement
@@ -510,7 +543,7 @@ impl Engine {
 
     /// The slots of the committed and the pending version of a chunk. For tests and tools.
     pub fn positions(&self, key: ChunkKey) -> BTreeSet<crate::Position> {
-        let state = self.inner.state.lock();
+        let mut state = self.inner.state.lock();
         let record = state.record(key);
         record
             .into_iter()
@@ -560,6 +593,10 @@ impl NewRecord {
 }
 
 impl Inner {
+    fn memory_percent(&self) -> u64 {
+        self.state.lock().records * 100 / self.records_max
+    }
+
     /// Changes a record in memory and passes the change to the committer. The caller holds the lock
     /// of `state`, so that both see the changes in the same order.
     pub(crate) fn install(

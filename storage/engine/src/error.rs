@@ -29,6 +29,9 @@ pub enum EngineError {
         /// The disk has chunks of data sets, which have to make room for this one (protocol DS11).
         is_evicting: bool,
     },
+    /// The memory for records is used up. Nothing changed. Removing files frees it.
+    #[error("no memory for the record of another chunk; remove files, or raise `memory_bytes`")]
+    NoMemory,
     /// Stored bytes do not match their checksum.
     #[error("chunk {chunk} is damaged: block {block} does not match its checksum")]
     ChunkCorrupt {
@@ -114,7 +117,7 @@ pub enum EngineError {
 impl From<EngineError> for Status {
     fn from(error: EngineError) -> Self {
         let code = match &error {
-            EngineError::NoSpace { .. } => StatusCode::NoSpace,
+            EngineError::NoSpace { .. } | EngineError::NoMemory => StatusCode::NoSpace,
             EngineError::ChunkCorrupt { .. } | EngineError::ReadFailed { .. } => {
                 StatusCode::ChunkCorrupt
             }

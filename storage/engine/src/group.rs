@@ -1,7 +1,7 @@
-//! Where chunks lie: size classes, groups of 256 slots, and the positions of slots.
+//! Where chunks lie: size classes, groups of slots, and the positions of slots.
 //!
-//! The size of a slot is a power of two, from 64 KiB to 64 MiB. A group is a file of 256 slots of
-//! one size class. The slot with index `i` starts at byte `i * slot size`.
+//! Slots have 4 KiB to 64 MiB in whole blocks, with four sizes for each doubling. A group is a file
+//! of slots of one size class. The slot with index `i` starts at byte `i * slot size`.
 
 use std::fmt;
 
@@ -10,8 +10,10 @@ use types::{
     stored_namespace::{LOG_CHUNK_SIZE, is_log},
 };
 
-/// Slots in a group.
-pub(crate) const SLOTS_PER_GROUP: u16 = 256;
+/// The fewest slots in a group.
+pub(crate) const GROUP_SLOTS_MIN: u32 = 256;
+/// The most slots in a group. A record at rest has three bytes for the index.
+pub(crate) const GROUP_SLOTS_MAX: u32 = 1 << 24;
 
 /// The unit of checksums and of writes: every write starts at the start of a block and is padded
 /// with zeros to the end of a block. A power of two, and a multiple of the device's logical block
@@ -21,15 +23,13 @@ pub const BLOCK_BYTES: u32 = 4096;
 /// The alignment of reads, writes and their buffers.
 pub(crate) const DEVICE_BLOCK_BYTES: u32 = 4096;
 
-const SMALLEST_SLOT_LOG2: u32 = 16;
-
-/// One of the eleven slot sizes.
+/// One of the slot sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SizeClass(u8);
 
 impl SizeClass {
-    /// The number of classes: 64 KiB, 128 KiB, ... 64 MiB.
-    pub const COUNT: u8 = 11;
+    /// The number of classes: 4, 8, 12, 16, 20, 24, 28, 32, 40 KiB, and so on up to 64 MiB.
+    pub const COUNT: u8 = 52;
 
     /// All classes, smallest first.
     pub fn all() -> impl Iterator<Item = SizeClass> {
@@ -46,13 +46,21 @@ impl SizeClass {
         Self::all().find(|class| class.slot_bytes() >= length)
     }
 
-    /// The class of a chunk with `length` bytes. A chunk of the namespace's log will be filled, so
-    /// it gets its whole slot at once, and is not copied as it grows.
-    pub(crate) fn of_chunk(chunk: ChunkId, length: u32) -> Option<Self> {
-        if is_log(chunk.inode) {
-            Self::holding(length.max(LOG_CHUNK_SIZE))
+    /// The class for `length` bytes of a chunk whose slot has the class `old` (protocol GW4). A
+    /// chunk that outgrows its slot gets a power of two, so that appends seldom copy it. A chunk
+    /// of the namespace's log will be filled, so it gets its whole slot at once.
+    pub(crate) fn of_chunk(chunk: ChunkId, length: u32, old: Option<Self>) -> Option<Self> {
+        let length = if is_log(chunk.inode) {
+            length.max(LOG_CHUNK_SIZE)
         } else {
-            Self::holding(length)
+            length
+        };
+        match old {
+            Some(old) if length > old.slot_bytes() => {
+                Self::holding(length.checked_next_power_of_two()?)
+            }
+            Some(old) if length > old.slot_bytes() / 2 => Some(old),
+            _ => Self::holding(length),
         }
     }
 
@@ -63,15 +71,20 @@ impl SizeClass {
 
     /// Bytes in a slot.
     pub fn slot_bytes(self) -> u32 {
-        1 << (SMALLEST_SLOT_LOG2 + u32::from(self.0))
+        let (doublings, step) = (u32::from(self.0 / 4), u32::from(self.0 % 4));
+        BLOCK_BYTES
+            * match doublings {
+                0 => step + 1,
+                _ => (step + 5) << (doublings - 1),
+            }
     }
 }
 
-/// The name of the class's directory: `64k` to `64m`.
+/// The name of the class's directory: `4k` to `64m`.
 impl fmt::Display for SizeClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.slot_bytes() >> 10 {
-            kib @ ..1024 => write!(f, "{kib}k"),
+            kib if kib % 1024 != 0 => write!(f, "{kib}k"),
             kib => write!(f, "{}m", kib >> 10),
         }
     }
@@ -94,7 +107,7 @@ impl fmt::Display for GroupId {
 
 /// The index of a slot in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SlotIndex(pub u8);
+pub struct SlotIndex(pub u32);
 
 /// The position of one slot on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -145,9 +158,9 @@ mod tests {
     #[test]
     fn the_smallest_sufficient_class_is_chosen() {
         let class = |length| SizeClass::holding(length).map(|class| class.to_string());
-        assert_eq!(class(1).as_deref(), Some("64k"));
+        assert_eq!(class(1).as_deref(), Some("4k"));
         assert_eq!(class(65_536).as_deref(), Some("64k"));
-        assert_eq!(class(65_537).as_deref(), Some("128k"));
+        assert_eq!(class(65_537).as_deref(), Some("80k"));
         assert_eq!(class(1 << 20).as_deref(), Some("1m"));
         assert_eq!(class(64 << 20).as_deref(), Some("64m"));
         assert_eq!(class((64 << 20) + 1), None);
@@ -155,7 +168,7 @@ mod tests {
 
     #[test]
     fn slots_of_a_group_lie_side_by_side() {
-        let class = SizeClass::holding(100_000).unwrap();
+        let class = SizeClass::holding(130_000).unwrap();
         let group = GroupId { class, number: 7 };
         let slot = Position {
             group,
@@ -163,5 +176,14 @@ mod tests {
         };
         assert_eq!((slot.offset(), slot.end()), (255 << 17, 256 << 17));
         assert_eq!(slot.to_string(), "128k/00000007.255");
+    }
+
+    #[test]
+    fn a_slot_wastes_at_most_a_block_or_a_quarter_and_each_class_has_its_own_name() {
+        for (smaller, class) in SizeClass::all().zip(SizeClass::all().skip(1)) {
+            let step = class.slot_bytes() - smaller.slot_bytes();
+            assert!((BLOCK_BYTES..=BLOCK_BYTES.max(smaller.slot_bytes() / 4)).contains(&step));
+            assert_ne!(smaller.to_string(), class.to_string());
+        }
     }
 }

@@ -30,11 +30,11 @@ mod group;
 mod health;
 mod log;
 pub mod meta_store;
+mod metrics;
 mod open;
 mod slots;
 mod state;
 mod stored;
-mod sums_cache;
 
 pub use common::buf::{BufPool, RegisteredBuf, SharedBuf};
 pub use config::{DeviceKind, EngineConfig};

@@ -44,6 +44,9 @@ use crate::{
 /// The reserve for records is at most this fraction of the file system: a tenth.
 const RESERVE_PARTS: u64 = 10;
 
+/// A full disk has about so many group files, so that all can stay open (protocol GW3).
+const GROUPS: u64 = 4096;
+
 /// What to do with chunks whose records contradict other data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contradictions {
@@ -104,7 +107,7 @@ pub(crate) async fn open(
         watched,
         health,
         log,
-        rebuilt,
+        mut rebuilt,
         mut problems,
         log_files,
         log_entries,
@@ -119,7 +122,7 @@ pub(crate) async fn open(
         sync_log(slots.device(), &log_files).await?;
     }
     log.prepare().await.map_err(failed("create the log"))?;
-    slots.remove_empty_groups().await;
+    slots.remove_empty_groups(Some(env.now())).await;
     let checkpointer = Checkpointer::new(env, store, health.clone(), config, wake.clone());
     let dropped = dropped.into_iter().map(RecordKey::Chunk);
     let changed: Vec<(RecordKey, RecordValue)> = rebuilt
@@ -137,6 +140,7 @@ pub(crate) async fn open(
             reason: error.to_string(),
         })?;
     }
+    rebuilt.state.cache_bytes_max = config.sums_cache_bytes;
     Ok(Opened {
         watched,
         health,
@@ -328,7 +332,7 @@ pub(crate) fn read_start(store: &dyn MetaStore) -> Result<Option<LogStart>, Open
 
 fn value_of(state: &State, key: RecordKey) -> RecordValue {
     match key {
-        RecordKey::Chunk(key) => match state.record(key) {
+        RecordKey::Chunk(key) => match state.in_use(key) {
             Some(record) => RecordValue::Chunk(record.clone()),
             None => RecordValue::Gone,
         },
@@ -356,5 +360,7 @@ fn limits(config: &EngineConfig, groups: &[(GroupId, u64)], available: u64, log:
         records_reserve,
         reserve_bytes: Arc::new((records_reserve + log.unallocated_bytes()).into()),
         preallocate_bytes: config.preallocate_bytes,
+        group_bytes: (file_system_bytes / GROUPS).min(config.group_bytes_max),
+        keep_empty: std::time::Duration::from_secs(config.keep_empty_seconds),
     }
 }

@@ -1,5 +1,5 @@
 //! Slots in use. A slot is in use while an `Arc<Slot>` of it exists. When the last one is dropped,
-//! the slot is free.
+//! the slot is free, unless a record at rest has taken it over (`Slot::rest`).
 //!
 //! This implements rule E5: a record in memory holds its slots, a reader holds the slot that it
 //! reads, and the committer holds a replaced record until its replacement is durable.
@@ -27,7 +27,7 @@ use crate::{
     allocator::{Allocator, Released},
     device::Device,
     error::EngineError,
-    group::{GroupId, Position, SLOTS_PER_GROUP, SizeClass},
+    group::{GroupId, Position, SizeClass},
     health::Health,
 };
 
@@ -36,7 +36,15 @@ pub(crate) struct Slot {
     position: Position,
     /// The number of bytes from the start that have been written or are being written.
     high_water: AtomicU32,
+    /// It stays in use when this is dropped.
+    rests: bool,
     pool: SlotPool,
+}
+
+impl fmt::Debug for SlotPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SlotPool").finish_non_exhaustive()
+    }
 }
 
 impl fmt::Debug for Slot {
@@ -52,6 +60,11 @@ impl Slot {
 
     pub(crate) fn bytes(&self) -> u32 {
         self.position.group.class.slot_bytes()
+    }
+
+    /// Leaves the slot to a record at rest. `SlotPool::slot` takes it back.
+    pub(crate) fn rest(&mut self) {
+        self.rests = true;
     }
 
     /// Whether the group's file may end before the end of this slot after a crash. In this case the
@@ -99,6 +112,9 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
+        if self.rests {
+            return;
+        }
         let released = self
             .pool
             .0
@@ -122,6 +138,8 @@ pub struct Space {
     pub used_bytes: u64,
     /// Whether an update has failed for lack of space, and there is still none for it.
     pub is_refusing: bool,
+    /// How much of the memory for records is in use, in percent.
+    pub memory_percent: u64,
 }
 
 /// Space is low when this percentage of the capacity is in use (E8).
@@ -145,6 +163,9 @@ pub(crate) struct Limits {
     /// in use.
     pub(crate) reserve_bytes: Arc<AtomicU64>,
     pub(crate) preallocate_bytes: u64,
+    pub(crate) group_bytes: u64,
+    /// How long empty groups are kept (protocol SP1).
+    pub(crate) keep_empty: Duration,
 }
 
 /// The maximum number of bytes by which a group grows at a time.
@@ -197,6 +218,8 @@ struct Allocation {
     /// The bytes that the file system had left at the last measurement, if they were too few for
     /// one of these two classes. Free slots of other sizes are then not reported.
     last_bytes: Option<u64>,
+    /// Less than a quarter of the file system was free then. Other programs may need its space.
+    is_short: bool,
     /// Set after a failure and at shutdown. From then on, slots that are free in memory may still
     /// be in use on disk.
     frozen: bool,
@@ -235,10 +258,7 @@ impl SlotPool {
         groups: &[(GroupId, u64)],
         group_emptied: Arc<Notify>,
     ) -> Self {
-        let mut allocator = Allocator::default();
-        for &(group, file_bytes) in groups {
-            allocator.add_group(group, file_bytes);
-        }
+        let allocator = Allocator::new(limits.group_bytes, groups);
         Self(Arc::new(SlotFiles {
             device,
             health,
@@ -248,6 +268,7 @@ impl SlotPool {
                 refused: None,
                 overdrawn: None,
                 last_bytes: None,
+                is_short: false,
                 frozen: false,
             }),
             limits,
@@ -270,6 +291,7 @@ impl SlotPool {
             },
             used_bytes,
             is_refusing: allocation.refused.is_some(),
+            memory_percent: 0,
         }
     }
 
@@ -283,6 +305,10 @@ impl SlotPool {
         let spare = allocation.room(limits, available, Purpose::NewVersion);
         let usable = allocation.allocator.all_file_bytes().saturating_add(spare);
         allocation.capacity_bytes = usable.min(limits.capacity_bytes);
+        let was_short = std::mem::replace(&mut allocation.is_short, spare < usable / 4);
+        if allocation.is_short && !was_short {
+            self.0.group_emptied.notify_one();
+        }
         let refused = allocation.refused;
         let lacks_room = |class, purpose| {
             allocation.allocator.growth_for(class) > allocation.room(limits, available, purpose)
@@ -335,16 +361,31 @@ impl SlotPool {
         Ok(self.slot(position, high_water))
     }
 
-    fn slot(&self, position: Position, high_water: u32) -> Arc<Slot> {
+    /// The owner of a slot that is marked as used and has none.
+    pub(crate) fn slot(&self, position: Position, high_water: u32) -> Arc<Slot> {
         Arc::new(Slot {
             position,
             high_water: AtomicU32::new(high_water),
+            rests: false,
             pool: self.clone(),
         })
     }
 
     /// Allocates a free slot. Creates or grows groups as needed.
     pub(crate) async fn allocate(
+        &self,
+        class: SizeClass,
+        purpose: Purpose,
+    ) -> Result<Arc<Slot>, EngineError> {
+        match self.try_allocate(class, purpose).await {
+            Err(EngineError::NoSpace { .. }) if Box::pin(self.remove_empty_groups(None)).await => {
+                Box::pin(self.try_allocate(class, purpose)).await
+            }
+            result => result,
+        }
+    }
+
+    async fn try_allocate(
         &self,
         class: SizeClass,
         purpose: Purpose,
@@ -426,7 +467,13 @@ impl SlotPool {
         if file_bytes >= position.end() {
             return Ok(());
         }
-        let group_bytes = u64::from(SLOTS_PER_GROUP) * u64::from(group.class.slot_bytes());
+        let (group_bytes, capacity) = {
+            let allocation = self.0.allocation.lock();
+            (
+                allocation.allocator.group_bytes(group.class),
+                allocation.capacity_bytes,
+            )
+        };
         let limits = &self.0.limits;
         // The larger a group already is, the larger the steps in which it grows.
         let step = file_bytes.clamp(
@@ -445,7 +492,9 @@ impl SlotPool {
         if needed > room(Purpose::NewVersion) {
             self.0.allocation.lock().overdrawn = Some(group.class);
         }
-        let ahead = room(Purpose::NewChunk) / GROWTH_PARTS;
+        // All classes together take at most 1 % of the disk in advance.
+        let ahead = (room(Purpose::NewChunk) / GROWTH_PARTS)
+            .min(capacity / 100 / u64::from(SizeClass::COUNT));
         let bytes = step.min(position.end() + ahead - ahead % u64::from(group.class.slot_bytes()));
         let reserved = self.0.device.reserve(group.into(), bytes).await;
         reserved.map_err(|error| self.failed(group.class, "grow a group", &error))?;
@@ -489,24 +538,32 @@ impl SlotPool {
         self.0.health.fail(format!("cannot {action}: {error}"))
     }
 
-    /// Deletes the files of empty groups, except one small group of each class while there is
-    /// space.
-    pub(crate) async fn remove_empty_groups(&self) {
+    /// Deletes the files of empty groups, and returns whether there were any. With the time `now`,
+    /// and while there is space, those stay that were just in use, and a small one of each class.
+    pub(crate) async fn remove_empty_groups(&self, now: Option<Instant>) -> bool {
         let retired = {
             let mut allocation = self.0.allocation.lock();
             if allocation.frozen {
-                return;
+                return false;
             }
-            let keeps_one = allocation.last_bytes.is_none();
-            allocation.allocator.take_empty_groups(keeps_one)
+            let time = if allocation.is_short {
+                Duration::ZERO
+            } else {
+                self.0.limits.keep_empty
+            };
+            let keeps = now
+                .filter(|_| allocation.last_bytes.is_none())
+                .zip(Some(time));
+            allocation.allocator.take_empty_groups(keeps)
         };
-        for group in retired {
+        for &group in &retired {
             match self.0.device.remove(group.into()).await {
                 Ok(()) => tracing::debug!(%group, "removed an empty group"),
                 // The file remains until the disk is opened again.
                 Err(error) => tracing::warn!(%group, %error, "cannot remove an empty group"),
             }
         }
+        !retired.is_empty()
     }
 
     /// From now on no group is deleted: slots now become free because the engine shuts down,
@@ -562,20 +619,22 @@ mod tests {
             records_reserve: 0,
             reserve_bytes: Arc::default(),
             preallocate_bytes: 1 << 20,
+            group_bytes: 0,
+            keep_empty: Duration::ZERO,
         };
         let class = SizeClass::holding(1).unwrap();
         for (freeze, groups_left) in [(true, 2), (false, 1)] {
             let device = Arc::new(MemDevice::new(&Env::seeded(1), PowerSwitch::lasting()));
             let pool = SlotPool::new(device, Arc::default(), limits.clone(), &[], Arc::default());
             let mut slots = Vec::new();
-            for _ in 0..=SLOTS_PER_GROUP {
+            for _ in 0..=crate::group::GROUP_SLOTS_MIN {
                 slots.push(pool.allocate(class, Purpose::NewChunk).await.unwrap());
             }
             if freeze {
                 pool.freeze();
             }
             drop(slots);
-            pool.remove_empty_groups().await;
+            pool.remove_empty_groups(Some(Env::real().now())).await;
             assert_eq!(pool.device().list().await.unwrap().len(), groups_left);
         }
     }

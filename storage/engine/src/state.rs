@@ -1,20 +1,29 @@
 //! The state of the disk in memory: its targets and the record of each chunk.
+//!
+//! A chunk *in use* has a `Record`, which holds its slots and can have the checksums of its blocks.
+//! All others are *at rest*, and have only an entry in the index. A chunk can rest when nothing
+//! else refers to its only version. The committer and the checkpoint hold each version until it is
+//! in the record store, so its checksums can be loaded from there.
+
+mod index;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
+    sync::Arc,
 };
 
 use types::{
-    chunk::ChunkId,
+    chunk::{ChunkId, ChunkMeta},
     id::{ChainId, ChannelId, ClientId, InodeId, TargetId},
 };
 
+use self::index::{Entry, Index};
 use crate::{
     channels::{ChannelKey, ChannelTable, StoredDone},
-    chunk_meta::{Record, RecordKey, RecordValue, Version},
+    chunk_meta::{Content, Record, RecordKey, RecordValue, Version},
     error::EngineError,
-    group::{Position, SizeClass, block_count},
+    group::{Position, block_count, round_up},
     slots::SlotPool,
     stored::ChunkKey,
 };
@@ -28,7 +37,7 @@ pub(crate) struct TargetState {
     pub(crate) cached_bytes: u64,
     /// Set while the target is being removed.
     pub(crate) removing: bool,
-    pub(crate) chunks: BTreeMap<ChunkId, Record>,
+    pub(crate) chunks: Index,
     pub(crate) channels: ChannelTable,
 }
 
@@ -39,7 +48,7 @@ impl TargetState {
             used_bytes: 0,
             cached_bytes: 0,
             removing: false,
-            chunks: BTreeMap::new(),
+            chunks: Index::default(),
             channels: ChannelTable::default(),
         }
     }
@@ -50,19 +59,6 @@ impl TargetState {
         if chunk.inode.is_cached() {
             self.cached_bytes = self.cached_bytes + added - removed;
         }
-    }
-
-    /// The chunks in order, starting at `from`.
-    pub(crate) fn from(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, &Record)> {
-        let chunks = self.chunks.range(from..);
-        chunks.map(|(&chunk, record)| (chunk, record))
-    }
-
-    /// The chunks of one file, in descending order.
-    pub(crate) fn of_inode(&self, inode: InodeId) -> impl Iterator<Item = (ChunkId, &Record)> {
-        let chunk = |index| ChunkId { inode, index };
-        let chunks = self.chunks.range(chunk(0)..=chunk(u32::MAX)).rev();
-        chunks.map(|(&chunk, record)| (chunk, record))
     }
 }
 
@@ -82,12 +78,51 @@ pub struct CheckReport {
     pub groups: u64,
 }
 
-#[derive(Debug, Default)]
+pub(crate) const FIRST: ChunkId = ChunkId {
+    inode: InodeId(0),
+    index: 0,
+};
+pub(crate) const LAST: ChunkId = ChunkId {
+    inode: InodeId(u64::MAX),
+    index: u32::MAX,
+};
+
+/// The memory of a chunk in use, with all its checksums.
+fn cost(record: &Record) -> u64 {
+    record
+        .versions()
+        .map(|it| 300 + 4 * u64::from(block_count(it.head.length)))
+        .sum()
+}
+
+#[derive(Debug)]
 pub(crate) struct State {
     pub(crate) targets: BTreeMap<TargetId, TargetState>,
+    /// The number of chunks of all targets, including removed ones.
+    pub(crate) records: u64,
+    in_use: BTreeMap<ChunkKey, Record>,
+    /// The sum of their `cost`.
+    cache_bytes: u64,
+    /// There is no limit until what was replayed from the log is in the record store.
+    pub(crate) cache_bytes_max: u64,
+    /// The last chunk that `trim` has looked at.
+    hand: Option<ChunkKey>,
+    slots: SlotPool,
 }
 
 impl State {
+    pub(crate) fn new(slots: &SlotPool) -> Self {
+        Self {
+            targets: BTreeMap::new(),
+            records: 0,
+            in_use: BTreeMap::new(),
+            cache_bytes: 0,
+            cache_bytes_max: u64::MAX,
+            hand: None,
+            slots: slots.clone(),
+        }
+    }
+
     /// The target, unless it does not exist or is being removed.
     pub(crate) fn target(&self, target: TargetId) -> Result<&TargetState, EngineError> {
         let state = self.targets.get(&target).filter(|state| !state.removing);
@@ -100,19 +135,142 @@ impl State {
         staying.map(|target| target.cached_bytes).sum()
     }
 
-    pub(crate) fn record(&self, key: ChunkKey) -> Option<&Record> {
-        self.targets.get(&key.target)?.chunks.get(&key.chunk)
+    /// The record of a chunk in use. A chunk stays in use while one of its versions is held, is
+    /// pending, or has blocks in the log.
+    pub(crate) fn in_use(&self, key: ChunkKey) -> Option<&Record> {
+        self.in_use.get(&key)
+    }
+
+    /// Keeps all chunks that are in use from resting, until the result is dropped.
+    pub(crate) fn pin(&self) -> Vec<Record> {
+        self.in_use.values().cloned().collect()
+    }
+
+    /// The record of a chunk, which is in use from now on.
+    pub(crate) fn record(&mut self, key: ChunkKey) -> Option<&Record> {
+        if !self.in_use.contains_key(&key) {
+            self.trim(4);
+            let chunks = &mut self.targets.get_mut(&key.target)?.chunks;
+            let entry = *chunks.get(key.chunk)?;
+            chunks.put(Entry::in_use(key.chunk));
+            let head = entry.head().expect("a chunk that is not in use is at rest");
+            let slot = entry
+                .position()
+                .map(|it| self.slots.slot(it, round_up(head.length)));
+            let version = Version {
+                head: head.into(),
+                content: slot.map(|slot| Content::new(slot, None)),
+            };
+            let record = Record {
+                committed: Some(Arc::new(version)),
+                pending: None,
+            };
+            self.cache_bytes += cost(&record);
+            return Some(self.in_use.entry(key).or_insert(record));
+        }
+        self.in_use.get(&key)
+    }
+
+    /// Like `record`, but fails if the target does not exist or is being removed.
+    pub(crate) fn find(&mut self, key: ChunkKey) -> Result<Option<&Record>, EngineError> {
+        self.target(key.target)?;
+        Ok(self.record(key))
+    }
+
+    /// Looks at up to `count` chunks in use while they take too much memory. Returns whether one of
+    /// them rests now.
+    pub(crate) fn trim(&mut self, count: usize) -> bool {
+        let before = self.cache_bytes;
+        for _ in 0..count.min(self.in_use.len()) {
+            if self.cache_bytes <= self.cache_bytes_max {
+                break;
+            }
+            let after = self.in_use.range((
+                self.hand.map_or(Bound::Unbounded, Bound::Excluded),
+                Bound::Unbounded,
+            ));
+            self.hand = after.chain(&self.in_use).next().map(|(key, _)| *key);
+            self.hand.and_then(|key| self.rest(key));
+        }
+        self.cache_bytes < before
+    }
+
+    /// Lets a chunk rest. `None` if it cannot.
+    pub(crate) fn rest(&mut self, key: ChunkKey) -> Option<()> {
+        let chunks = &mut self.targets.get_mut(&key.target)?.chunks;
+        let record = self
+            .in_use
+            .get_mut(&key)
+            .filter(|it| it.pending.is_none())?;
+        let version = Arc::get_mut(record.committed.as_mut()?)?;
+        if let Some(content) = &mut version.content {
+            let is_in_slot = content
+                .detail
+                .load()
+                .as_ref()
+                .is_none_or(|it| it.overlay.is_empty());
+            Arc::get_mut(&mut content.slot)
+                .filter(|_| is_in_slot)?
+                .rest();
+        }
+        chunks.put(Entry::at_rest(key.chunk, version));
+        self.cache_bytes -= cost(record);
+        self.in_use.remove(&key).map(drop)
+    }
+
+    /// Describes a chunk of a target.
+    pub(crate) fn meta(&self, target: TargetId, entry: &Entry) -> ChunkMeta {
+        let chunk = entry.id();
+        let Some(head) = entry.head() else {
+            return self.in_use[&ChunkKey { target, chunk }].meta(chunk);
+        };
+        ChunkMeta {
+            id: chunk,
+            exists: head.exists,
+            length: head.length,
+            commit_version: head.version,
+            chain_version: head.chain_version,
+            checksum: head.checksum,
+            tag: None,
+            pending: None,
+        }
+    }
+
+    /// The slots of a chunk, each once.
+    pub(crate) fn positions(
+        &self,
+        key: ChunkKey,
+        entry: &Entry,
+    ) -> impl Iterator<Item = Position> + use<'_> {
+        let record = entry.head().is_none().then(|| &self.in_use[&key]);
+        record
+            .into_iter()
+            .flat_map(Record::slots)
+            .map(|slot| slot.position())
+            .chain(entry.position())
     }
 
     /// Stores or removes a record and returns the previous one. The target must exist.
     pub(crate) fn replace(&mut self, key: ChunkKey, record: Option<Record>) -> Option<Record> {
+        let existed = self.record(key).is_some();
+        self.records = self.records + u64::from(record.is_some()) - u64::from(existed);
+        self.cache_bytes += record.as_ref().map_or(0, cost);
         let target = self.targets.get_mut(&key.target);
         let target = target.expect("chunks change only in existing targets");
         let added = record.as_ref().map_or(0, Record::slot_bytes);
         let before = match record {
-            Some(record) => target.chunks.insert(key.chunk, record),
-            None => target.chunks.remove(&key.chunk),
+            Some(record) => {
+                if !existed {
+                    target.chunks.put(Entry::in_use(key.chunk));
+                }
+                self.in_use.insert(key, record)
+            }
+            None => {
+                target.chunks.remove(key.chunk);
+                self.in_use.remove(&key)
+            }
         };
+        self.cache_bytes -= before.as_ref().map_or(0, cost);
         let removed = before.as_ref().map_or(0, Record::slot_bytes);
         target.count(key.chunk, added, removed);
         before
@@ -162,43 +320,60 @@ impl State {
         stored.map_or(RecordValue::Gone, RecordValue::Channel)
     }
 
-    pub(crate) fn chunks(&self) -> impl Iterator<Item = (ChunkKey, &Record)> {
-        self.all_after(None)
-    }
-
     /// The first chunk after `after` in the order of keys, or the first of all. Skips targets that
     /// are being removed.
-    pub(crate) fn after(&self, after: Option<ChunkKey>) -> Option<(ChunkKey, &Record)> {
-        let mut chunks = self.all_after(after);
-        chunks.find(|(key, _)| !self.targets[&key.target].removing)
+    pub(crate) fn after(&self, after: Option<ChunkKey>) -> Option<ChunkKey> {
+        let mut chunks = self.all_after(after).map(|(key, _)| key);
+        chunks.find(|key| !self.targets[&key.target].removing)
     }
 
     /// The chunks after `after` in the order of keys, or all chunks.
     pub(crate) fn all_after(
         &self,
         after: Option<ChunkKey>,
-    ) -> impl Iterator<Item = (ChunkKey, &Record)> {
+    ) -> impl Iterator<Item = (ChunkKey, &Entry)> {
         let from = after.map_or(TargetId(0), |after| after.target);
         let targets = self.targets.range(from..);
         targets.flat_map(move |(&target, state)| {
-            let start = match after {
-                Some(after) if after.target == target => Bound::Excluded(after.chunk),
-                _ => Bound::Unbounded,
-            };
-            let chunks = state.chunks.range((start, Bound::Unbounded));
-            chunks.map(move |(&chunk, record)| (ChunkKey { target, chunk }, record))
+            let first = after
+                .filter(|it| it.target == target)
+                .map_or(FIRST, |it| it.chunk);
+            let chunks = state.chunks.between(first, LAST);
+            chunks
+                .map(move |entry| {
+                    (
+                        ChunkKey {
+                            target,
+                            chunk: entry.id(),
+                        },
+                        entry,
+                    )
+                })
+                .skip_while(move |(key, _)| Some(*key) == after)
         })
     }
 
     /// Checks that the slots marked as used are those that records refer to and those that are
     /// held, and that each chunk fits its slot.
     pub(crate) fn check(&self, slots: &SlotPool, problems: &mut Vec<String>) -> CheckReport {
-        let referenced = referenced(self.chunks(), problems);
+        let (mut referenced, mut sums) = (BTreeSet::new(), BTreeMap::<TargetId, u64>::new());
+        for (key @ ChunkKey { target, chunk }, entry) in self.all_after(None) {
+            for position in self.positions(key, entry) {
+                *sums.entry(target).or_default() += u64::from(position.group.class.slot_bytes());
+                if !referenced.insert(position) {
+                    problems.push(format!("slot {position} belongs to chunk {chunk} of target {target} and to another chunk"));
+                }
+            }
+            let versions = self.in_use(key).into_iter().flat_map(Record::versions);
+            problems.extend(
+                versions.filter_map(|it| Some(format!("chunk {chunk}: {}", version_problem(it)?))),
+            );
+        }
         let (held_slots, groups) = slots.check(&referenced, problems);
         let mut chunks = 0;
         for (&target, state) in &self.targets {
-            let sum: u64 = state.chunks.values().map(Record::slot_bytes).sum();
-            chunks += state.chunks.len() as u64;
+            let sum = sums.remove(&target).unwrap_or(0);
+            chunks += state.chunks.count();
             if sum != state.used_bytes {
                 let counted = state.used_bytes;
                 problems.push(format!(
@@ -216,40 +391,13 @@ impl State {
     }
 }
 
-/// The slots that records refer to. Adds an entry to `problems` for each slot that two chunks use
-/// and each version that does not fit its slot.
-fn referenced<'a>(
-    chunks: impl Iterator<Item = (ChunkKey, &'a Record)>,
-    problems: &mut Vec<String>,
-) -> BTreeSet<Position> {
-    let mut referenced = BTreeSet::new();
-    for (key, record) in chunks {
-        for slot in record.slots() {
-            if !referenced.insert(slot.position()) {
-                problems.push(format!(
-                    "slot {} belongs to chunk {} of target {} and to another chunk",
-                    slot.position(),
-                    key.chunk,
-                    key.target
-                ));
-            }
-        }
-        for version in record.versions() {
-            if let Some(problem) = version_problem(key.chunk, version) {
-                problems.push(format!("chunk {}: {problem}", key.chunk));
-            }
-        }
-    }
-    referenced
-}
-
 /// Why a version does not fit its slot or its list of blocks.
-fn version_problem(chunk: ChunkId, version: &Version) -> Option<&'static str> {
+fn version_problem(version: &Version) -> Option<&'static str> {
     let length = version.head.length;
     let Some(content) = &version.content else {
         return (length > 0).then_some("bytes without a slot");
     };
-    if SizeClass::of_chunk(chunk, length) != Some(content.slot.position().group.class) {
+    if length > content.slot.bytes() {
         return Some("bytes that do not fit their slot");
     }
     let detail = content.detail.load_full()?;

@@ -48,7 +48,7 @@ impl StoredHead {
 pub(crate) struct StoredPosition {
     class: u8,
     group: u32,
-    slot: u8,
+    slot: u32,
 }
 
 impl StoredPosition {

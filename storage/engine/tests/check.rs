@@ -57,7 +57,8 @@ async fn fill(engine: &Engine) {
 
 #[tokio::test]
 async fn an_intact_disk_has_no_problems_and_is_not_changed() {
-    for config in [config(), slot_config()] {
+    // With small slots, the removed chunk was alone in its group.
+    for (config, unused) in [(config(), 1), (slot_config(), 0)] {
         let (env, disk, engine) = engine_with(config).await;
         fill(&engine).await;
         engine.sync().await.unwrap();
@@ -70,8 +71,18 @@ async fn an_intact_disk_has_no_problems_and_is_not_changed() {
         assert_eq!((report.targets, report.chunks, report.pending), (1, 4, 1));
         assert_eq!(report.bytes, 70_000 + 9000 + 5000);
         assert_eq!(report.verified_bytes, report.bytes + 200_000);
-        assert_eq!((report.slots, report.unused_groups), (4, 0));
-        assert_eq!(report.free_slots, report.groups * 256 - 4);
+        assert_eq!((report.slots, report.unused_groups), (4, unused));
+        let slots = disk
+            .device
+            .list()
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|file| match file {
+                (FileId::Group(group), bytes) => bytes / u64::from(group.class.slot_bytes()),
+                _ => 0,
+            });
+        assert_eq!(report.free_slots, slots.sum::<u64>() - 4);
         assert!(report.log_entries >= 10 && report.log_segments >= 1);
         assert_eq!(disk.store.batch_count(), batches);
         let engine = disk.open(&env, self::config()).await;

@@ -105,7 +105,10 @@ impl State {
                 meta.checksum,
             )
             .await;
-            check_tag(index, meta.commit_version.0, meta.tag);
+            // A chunk at rest has no tag. `check_channel` looks for it in the table of channels.
+            if meta.tag.is_some() {
+                check_tag(index, meta.commit_version.0, meta.tag);
+            }
             state.committed = Some(Version {
                 number: meta.commit_version.0,
                 content,

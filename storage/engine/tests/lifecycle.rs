@@ -32,7 +32,7 @@ async fn a_removed_chunk_keeps_its_version_until_it_is_dropped() {
         (floor.exists, floor.length, floor.commit_version.0),
         (false, 0, 5)
     );
-    assert_eq!(floor.tag.unwrap().seq.0, 5);
+    assert_eq!(engine.channels(TARGET).unwrap()[0].tag.seq.0, 5);
     assert_eq!(engine.last_chunk(TARGET, InodeId(7)).unwrap(), None);
     assert_eq!(engine.check().unwrap().slots, 0);
     engine.drop_chunk(key(0)).await.unwrap();
@@ -101,7 +101,7 @@ async fn targets_are_independent_and_are_removed_with_their_chunks() {
         theirs.target = other;
         put(&engine, theirs, 1, 0, b"theirs").await;
     }
-    assert_eq!(engine.used_by(other), 5 << 16);
+    assert_eq!(engine.used_by(other), 5 << 12);
     engine.remove_target(other).await.unwrap();
     let gone = engine.remove_target(other).await;
     assert!(matches!(gone, Err(EngineError::UnknownTarget { .. })));
@@ -122,7 +122,7 @@ async fn targets_are_independent_and_are_removed_with_their_chunks() {
     let mine: Vec<_> = mine.iter().map(|meta| meta.id).collect();
     assert_eq!(mine, [key(3).chunk, key(4).chunk]);
     assert!(engine.list(other, first, 3).is_err());
-    assert_eq!(engine.space().used_bytes, 6 << 16);
+    assert_eq!(engine.space().used_bytes, 6 << 12);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

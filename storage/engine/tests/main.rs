@@ -23,6 +23,7 @@ mod failing;
 mod faults;
 mod flips;
 mod folding;
+mod growth;
 mod hashed;
 mod history;
 mod kill;

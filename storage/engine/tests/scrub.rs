@@ -126,7 +126,7 @@ async fn steps_visit_all_targets_in_order_and_skip_chunks_without_bytes() {
         chunks: 1,
     };
     let first = engine.scrub(None, budget).await.unwrap();
-    assert_eq!((first.bytes, first.slot_bytes), (70_000, 128 << 10));
+    assert_eq!((first.bytes, first.slot_bytes), (70_000, 80 << 10));
     assert_eq!(first.next, Some(key(5)));
     let second = engine.scrub(first.next, budget).await.unwrap();
     assert_eq!((second.bytes, second.next), (200, Some(there(1))));

@@ -24,6 +24,7 @@ const ENOSPC: i32 = 28;
 fn small(slots: u64) -> EngineConfig {
     EngineConfig {
         capacity_bytes: slots * SLOT,
+        slot_bytes_min: 64 << 10,
         ..config()
     }
 }
@@ -244,9 +245,7 @@ async fn racing_updates_of_one_chunk_leave_one_whole_pending_version() {
         .commit(key(0), ChunkVersion(2), CHAIN_VERSION)
         .await
         .unwrap();
-    engine.sync().await.unwrap();
-    let report = engine.check().unwrap();
-    assert_eq!((report.slots, report.held_slots), (1, 0));
+    assert_eq!(crate::support::settled(&env, &engine).await.slots, 1);
 }
 
 #[tokio::test]

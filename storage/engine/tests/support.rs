@@ -40,6 +40,10 @@ pub(crate) fn config() -> EngineConfig {
     EngineConfig {
         preallocate_bytes: 1 << 20,
         log_bytes: 1 << 20,
+        group_bytes_max: 0,
+        keep_empty_seconds: 0,
+        // Nearly each chunk rests as soon as it can.
+        sums_cache_bytes: 1024,
         ..EngineConfig::default()
     }
 }
@@ -48,6 +52,7 @@ pub(crate) fn config() -> EngineConfig {
 pub(crate) fn slot_config() -> EngineConfig {
     EngineConfig {
         small_update_bytes: 0,
+        slot_bytes_min: 64 << 10,
         ..config()
     }
 }

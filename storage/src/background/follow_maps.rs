@@ -168,6 +168,8 @@ impl Node {
             self.spawn_for(&target, "resync", fill);
             let confirm = confirm::run(self.clone(), target.clone(), end.clone());
             self.spawn_for(&target, "confirm", confirm);
+            let forget = super::forget::run(self.clone(), target.clone(), end.clone());
+            self.spawn_for(&target, "forget", forget);
 
             if let Some(group) = chain.group() {
                 let rebuild = rebuild::run(self.clone(), target.clone(), group, end.clone());

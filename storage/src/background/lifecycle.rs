@@ -30,6 +30,7 @@ use crate::{
         sync::{Digesting, FIRST_CHUNK, next_page, version_sum},
         update,
     },
+    serve::gone,
     target::{
         Target, View,
         local_state::{Step, may_create, step},
@@ -220,7 +221,11 @@ async fn reopen(
         engine.clear_channels(target.id).await?;
         *target.dedup.lock() = DedupTable::default();
     }
-    let (mut from, mut sum, mut digest) = (Some(FIRST_CHUNK), 0_u64, Digesting::default());
+    target.forgotten.lock().existing.clear();
+    let forgotten = gone::follow_horizon(node, target)
+        .await?
+        .map_or(0, |it| it.sum);
+    let (mut from, mut sum, mut digest) = (Some(FIRST_CHUNK), forgotten, Digesting::default());
     while let Some(start) = from {
         let page = engine.list(target.id, start, PAGE)?;
         remember(node, target, &page);
@@ -316,6 +321,7 @@ async fn settle_all(
         tokio::task::yield_now().await;
     }
     believe_channels(node, target, engine)?;
+    gone::follow_horizon(node, target).await?;
     if count > 0 {
         tracing::info!(target = target.id.0, count, "pending versions committed");
     }

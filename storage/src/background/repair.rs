@@ -133,6 +133,10 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
     if !meta.exists {
         return Ok(());
     }
+    if chunk == ChunkId::HORIZON && view.chain.targets.len() == 1 {
+        let known = target.forgotten.lock().horizon.clone();
+        return crate::serve::horizon::write(node, target, &known, deadline).await;
+    }
     let mut last = Status::new(StatusCode::ChunkCorrupt, "the chain has no other target");
     let mut others = view.chain.targets.clone();
     others.retain(|other| other.id != target.id);

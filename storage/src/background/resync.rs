@@ -249,7 +249,10 @@ async fn step(node: &Node, target: &Target, walk: &mut Walk) -> Result<Stepped, 
         // At the end, the chunks that were skipped before this page are tried again.
         chunks.extend(walk.left.range(..walk.cursor));
     }
-    let failed = send_all(node, target, walk, &chunks).await?;
+    // The successor needs the horizon to judge the other requests (GW1).
+    let (horizon, others) = chunks.split_at(usize::from(chunks.first() == Some(&ChunkId::HORIZON)));
+    let mut failed = send_all(node, target, walk, horizon).await?;
+    failed.extend(send_all(node, target, walk, others).await?);
     let Some(next) = differences.next else {
         return end(node, target, walk, failed).await;
     };
@@ -447,6 +450,7 @@ async fn whole_chunk(
 ) -> Result<(ForwardRequest, Bulk), Status> {
     let mut request = ForwardRequest {
         sharer: types::user::Sharer::Background,
+        horizon: target.forgotten.lock().version,
         chain: target.chain,
         chain_version: walk.version,
         from: target.id,

@@ -9,8 +9,8 @@
 //!
 //! Damage is reported like damage that a reader finds, and repaired by `repair`. The queue of
 //! repairs is bounded, so a step starts only when the queue can take all that the step may find.
-//! Whether the repair succeeded is checked later, by reading the chunk again. The position is not
-//! kept across a restart: then the first round starts at the beginning.
+//! Whether the repair succeeded is checked later, by reading the chunk again. The position is in
+//! the file `SCRUB` of the disk, so a round continues after a restart (GW7).
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +23,12 @@ use common::{
     worker::{Next, Worker},
 };
 use engine::{ChunkKey, Engine, ScrubBudget, ScrubDamage, Scrubbed};
-use types::{chain::Chain, id::DiskIndex, status::Status};
+use types::{
+    chain::Chain,
+    chunk::ChunkId,
+    id::{DiskIndex, InodeId, TargetId},
+    status::Status,
+};
 
 use crate::{
     disk::Disk,
@@ -45,6 +50,11 @@ const REST_MAX: Duration = Duration::from_secs(60);
 /// How often chunks are checked that wait for their repair.
 const REPAIR_PAUSE: Duration = Duration::from_secs(1);
 
+/// Has the end of the last round in seconds since 1970. In a round, target, inode and index follow.
+const FILE: &str = "SCRUB";
+/// How often it is written in a round.
+const STORE_EVERY: Duration = Duration::from_secs(60);
+
 /// What was done by this process, or in one round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
@@ -59,7 +69,8 @@ pub(crate) struct Counts {
 
 #[derive(Debug)]
 struct Round {
-    started: Instant,
+    /// When the next round may start.
+    next: Instant,
     cursor: Option<ChunkKey>,
     counts: Counts,
 }
@@ -81,6 +92,10 @@ pub(crate) struct Scrubber {
     total: Counts,
     /// Damaged chunks that wait for their repair.
     repairing: BTreeSet<ChunkKey>,
+    /// When `FILE` was read or written.
+    stored: Option<Instant>,
+    /// The end of the last round or the start of the first one, since 1970.
+    completed: Duration,
 }
 
 impl Scrubber {
@@ -99,6 +114,8 @@ impl Scrubber {
             last: None,
             total: Counts::default(),
             repairing: BTreeSet::new(),
+            stored: None,
+            completed: Duration::ZERO,
         }
     }
 
@@ -115,6 +132,9 @@ impl Scrubber {
     }
 
     async fn step_on(&mut self, engine: &Engine) -> Result<Next, engine::EngineError> {
+        if self.stored.is_none() {
+            self.resume(engine).await;
+        }
         self.look_at_repairs(engine).await?;
         let now = self.node.env.now();
         if self.round.is_none()
@@ -131,7 +151,7 @@ impl Scrubber {
             return Ok(Next::Wait(REPAIR_PAUSE));
         }
         let round = self.round.get_or_insert_with(|| Round {
-            started: now,
+            next: now + self.period,
             cursor: None,
             counts: Counts::default(),
         });
@@ -145,9 +165,78 @@ impl Scrubber {
         if scrubbed.next.is_none() {
             self.end_round();
         }
+        if self.round.is_none() || self.stored.is_some_and(|at| at + STORE_EVERY <= now) {
+            self.store(engine).await;
+        }
         let rate = rate(engine.space().used_bytes, self.period);
         let spent = self.node.env.now().duration_since(now);
         Ok(Next::Wait(pause(slot_bytes, rate, spent)))
+    }
+
+    fn wall(&self) -> Duration {
+        Duration::from_nanos(self.node.env.wall().0)
+    }
+
+    async fn resume(&mut self, engine: &Engine) {
+        let (env, mut text) = (&self.node.env, String::new());
+        if let Some(path) = engine.dir().map(|dir| dir.path().join(FILE)) {
+            text = env
+                .blocking(move || std::fs::read_to_string(path))
+                .await
+                .unwrap_or_default();
+        }
+        let numbers: Vec<u64> = text
+            .split_whitespace()
+            .map_while(|it| it.parse().ok())
+            .collect();
+        self.completed =
+            Duration::from_secs(numbers.first().copied().unwrap_or(u64::MAX)).min(self.wall());
+        self.stored = Some(env.now());
+        if let [_, target, inode, index] = numbers[..] {
+            let chunk = ChunkId {
+                inode: InodeId(inode),
+                index: index.try_into().unwrap_or(0),
+            };
+            let (cursor, now) = (
+                Some(ChunkKey {
+                    target: TargetId(target),
+                    chunk,
+                }),
+                env.now(),
+            );
+            // It may have begun long ago, so the next round follows at once.
+            self.round = Some(Round {
+                next: now,
+                cursor,
+                counts: Counts::default(),
+            });
+        }
+    }
+
+    pub(crate) async fn store(&mut self, engine: &Engine) {
+        self.stored = Some(self.node.env.now());
+        if engine.dir().is_none() {
+            return;
+        }
+        let cursor = self.round.as_ref().and_then(|it| it.cursor);
+        let cursor =
+            cursor.map(|it| format!(" {} {} {}", it.target.0, it.chunk.inode.0, it.chunk.index));
+        let (engine, text) = (
+            engine.clone(),
+            format!(
+                "{}{}\n",
+                self.completed.as_secs(),
+                cursor.unwrap_or_default()
+            ),
+        );
+        if let Some(Err(error)) = self
+            .node
+            .env
+            .blocking(move || Some(engine.dir()?.write(FILE, &text)))
+            .await
+        {
+            tracing::warn!(disk = %self.index, %error, "cannot store the position of the scrub");
+        }
     }
 
     fn note(&mut self, scrubbed: &Scrubbed) {
@@ -233,6 +322,7 @@ impl Scrubber {
         };
         let now = self.node.env.now();
         self.rounds += 1;
+        self.completed = self.wall();
         metrics::scrub_round_ended(self.index);
         let Counts {
             chunks,
@@ -241,7 +331,7 @@ impl Scrubber {
             ..
         } = round.counts;
         tracing::info!(disk = %self.index, chunks, bytes, damaged, "scrub has seen the whole disk");
-        self.next_round = Some(round.started + self.period);
+        self.next_round = Some(round.next);
         self.last = Some((now, round.counts));
     }
 }
@@ -262,7 +352,11 @@ impl Worker for Scrubber {
         let Ok(engine) = disk.engine() else {
             return Next::Done;
         };
-        match self.step_on(engine).await {
+        let stepped = self.step_on(engine).await;
+        let is_late = self.wall().saturating_sub(self.completed) > self.period / 7 * 16;
+        disk.is_scrub_late
+            .store(is_late, std::sync::atomic::Ordering::Relaxed);
+        match stepped {
             Ok(next) => next,
             Err(error) => {
                 // The disk stays out of service until another process opens it again.

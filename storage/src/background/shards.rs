@@ -164,7 +164,10 @@ impl<'a> GroupMember<'a> {
             ));
         }
         let is_shard = |it: &&ChunkMeta| {
-            it.exists && it.length <= SHARD_SIZE_MAX && next.is_none_or(|end| it.id < end)
+            it.id != ChunkId::HORIZON
+                && it.exists
+                && it.length <= SHARD_SIZE_MAX
+                && next.is_none_or(|end| it.id < end)
         };
         let mut found = BTreeMap::<ChunkId, (usize, u32)>::new();
         for shard in pages.iter().flat_map(|page| &page.chunks).filter(is_shard) {

@@ -174,6 +174,7 @@ mod tests {
     fn request(change: Option<Change>, version: u32) -> ForwardRequest {
         ForwardRequest {
             sharer: types::user::Sharer::Background,
+            horizon: Default::default(),
             chain: ChainId(1),
             chain_version: NOW,
             from: TargetId(1),

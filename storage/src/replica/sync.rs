@@ -100,13 +100,18 @@ pub(crate) struct Surplus {
     has_committed: bool,
     /// Whether the other target has continued such a chunk from an earlier state.
     has_diverged: bool,
+    /// Whether files may have been forgotten here of which the other target still has data (GW1).
+    has_forgotten: bool,
 }
 
 impl Surplus {
     /// Whether a resync may have undone these versions before those of `other` were made. It undoes
     /// committed ones only after `force-last-serving` or the wait of DU5, so that needs evidence.
     pub(crate) fn is_undone_before(&self, other: &Self) -> bool {
-        self.latest < other.latest && (!self.has_committed || self.has_diverged)
+        other.has_forgotten
+            || !self.has_forgotten
+                && self.latest < other.latest
+                && (!self.has_committed || self.has_diverged)
     }
 
     /// Counts a chunk. Returns by how many versions it is ahead, if it can replace the other one.
@@ -132,6 +137,7 @@ impl Surplus {
         self.pending += u64::from(is_pending);
         if !is_pending || lead > 1 {
             self.has_committed = true;
+            self.has_forgotten |= own?.id == ChunkId::HORIZON && lead > 1;
             let committed = other.filter(|it| it.commit_version.0 > 0);
             self.has_diverged |= committed.is_some_and(|it| {
                 it.commit_version == new.update_version || it.chain_version > new.chain_version

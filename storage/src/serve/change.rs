@@ -13,7 +13,10 @@ use types::{
     user::Sharer,
 };
 
-use super::forwarder::{Forwarder, NewVersion};
+use super::{
+    forwarder::{Forwarder, NewVersion},
+    gone,
+};
 use crate::{
     metrics,
     node::Node,
@@ -219,6 +222,9 @@ async fn commit(node: &Node, target: &Target, new: &NewVersion) -> Result<Update
     let meta = committed.inspect_err(|error| fail_disk(node, target, error))?;
     if !meta.exists && node.env.makes_mistake(Mistake::ForgetFloors) {
         engine.drop_chunk(target.key(new.chunk)).await?;
+    }
+    if new.chunk == ChunkId::HORIZON {
+        Box::pin(gone::follow_horizon(node, target)).await?;
     }
     let done = update::done(&meta);
     if let Some(tag) = new.tag {

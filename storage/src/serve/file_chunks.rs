@@ -257,7 +257,8 @@ fn describe(meta: &ChunkMeta) -> FoundChunk {
 }
 
 fn exists(meta: &ChunkMeta) -> bool {
-    meta.exists || meta.pending.as_ref().is_some_and(|pending| pending.exists)
+    meta.id != ChunkId::HORIZON
+        && (meta.exists || meta.pending.as_ref().is_some_and(|pending| pending.exists))
 }
 
 /// Finishes the pending versions at all heads, so that no write of an evicted client appears later

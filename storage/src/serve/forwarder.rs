@@ -186,6 +186,7 @@ impl<'a> Forwarder<'a> {
             checksum,
             tag: new.tag,
             sharer: new.sharer,
+            horizon: self.target.forgotten.lock().version,
         };
         let (caller, until) = (self.node.caller(), self.deadline);
         Ok((

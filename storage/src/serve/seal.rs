@@ -1,8 +1,7 @@
 //! Seals layers at the head of a chain (protocol LY4).
 //!
 //! The marker of a layer is the record of a removed chunk, whose version says what the layer is.
-//! Such a record needs no space on the disk, is kept for ever (W12), and is copied by a resync like
-//! any other.
+//! Such a record needs no space on the disk, and is copied by a resync like any other.
 
 use common::env::{Instant, Mistake};
 use futures::future::join_all;
@@ -17,7 +16,7 @@ use types::{
     version::ChunkVersion,
 };
 
-use super::{change, file_chunks::as_head, forwarder::NewVersion};
+use super::{change, file_chunks::as_head, forwarder::NewVersion, gone};
 use crate::{
     node::Node,
     replica::{role::Standing, sync::next_page},
@@ -38,6 +37,7 @@ pub(crate) async fn seal(
     deadline: Instant,
 ) -> Result<Vec<Option<LastChunk>>, Status> {
     let target = &*as_head(node, request.chain, request.chain_version, deadline).await?;
+    gone::prepare(node, target, &request.layers).await?;
     let sealing = Sealing {
         node,
         target,
@@ -85,9 +85,15 @@ impl Sealing<'_> {
     async fn mark(&self, layer: InodeId) -> Result<(), Status> {
         let (chunk, marker) = (ChunkId::marker(layer), self.request.marker);
         let _locked = self.settle(chunk).await?;
-        if self.target.marker(layer)? >= Some(marker) {
+        let present = match marker {
+            Marker::Sealed => gone::marker(self.node, self.target, chunk).await?,
+            Marker::Retired => self.target.marker(layer)?,
+        };
+        if present >= Some(marker) {
             return Ok(());
         }
+        super::horizon::unlist(self.node, self.target, layer, self.deadline).await?;
+        self.check_head()?;
         let new = NewVersion {
             sharer: Sharer::Urgent,
             chunk,

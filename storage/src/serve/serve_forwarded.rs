@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 
 use common::{buf::SharedBuf, env::Instant};
 use types::{
-    chunk::ChunkMeta,
+    chunk::{ChunkId, ChunkMeta},
     rpc::storage::{Change, ForwardReply, ForwardRequest, UpdateDone},
     status::{Status, StatusCode},
     target::PublicState,
 };
 
-use super::{change, forwarder::NewVersion, serve_write::check_payload};
+use super::{change, forwarder::NewVersion, gone, serve_write::check_payload};
 use crate::{
     node::Node,
     replica::{
@@ -55,15 +55,14 @@ pub(crate) async fn forward(
         .await?;
     let state = node.check(&target, &target.view(), follower)?;
     let (engine, key) = (target.disk.engine()?, target.key(request.chunk));
-    let meta = engine.get(key)?;
+    let meta = record_for(&target, &request)?;
     // The pending version of a syncing target is older than its resync, and no other replica
     // depends on it.
     let mut had_pending =
         state == PublicState::Serving && meta.as_ref().is_some_and(|meta| meta.pending.is_some());
     let follow = on_forward(state, &request, meta.as_ref());
     if matches!(follow, Follow::Drop | Follow::ReplaceEarlierLife) {
-        note_undone(&target, meta.as_ref(), &request);
-        engine.drop_chunk(key).await?;
+        Box::pin(undo(node, &target, meta.as_ref(), &request)).await?;
     }
     match follow {
         Follow::AlreadyDone(reply) => {
@@ -110,6 +109,44 @@ pub(crate) async fn forward(
     let made = change::make(node, &target, &new, had_pending, deadline).await;
     made.map(made_now)
         .map_err(|status| full_while_syncing(node, &target, state, status))
+}
+
+/// The record of the chunk. Fails for a request that may be about a file which this target has
+/// forgotten since (GW1). A sender that still waits repeats it with its present horizon.
+fn record_for(target: &Target, request: &ForwardRequest) -> Result<Option<ChunkMeta>, Status> {
+    let meta = target.disk.engine()?.get(target.key(request.chunk))?;
+    if meta.is_none() && request.horizon.0.saturating_add(1) < target.forgotten.lock().version.0 {
+        return Err(Status::new(
+            StatusCode::NotReady,
+            "the request is older than the horizon",
+        )
+        .refused());
+    }
+    Ok(meta)
+}
+
+/// Drops a chunk that is older than the resync.
+async fn undo(
+    node: &Node,
+    target: &Target,
+    held: Option<&ChunkMeta>,
+    request: &ForwardRequest,
+) -> Result<(), Status> {
+    let inode = request.chunk.inode;
+    let may_be_forgotten =
+        target.forgotten.lock().horizon.covers(inode) || types::stored_namespace::owns(inode);
+    if request.change.is_some() || !may_be_forgotten {
+        note_undone(target, held, request);
+    }
+    target
+        .disk
+        .engine()?
+        .drop_chunk(target.key(request.chunk))
+        .await?;
+    if request.chunk == ChunkId::HORIZON {
+        gone::follow_horizon(node, target).await?;
+    }
+    Ok(())
 }
 
 /// The answer for a version that was made now.

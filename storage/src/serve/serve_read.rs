@@ -19,7 +19,7 @@ use types::{
 };
 
 use super::{
-    confirm,
+    confirm, gone,
     neighbours::{self, Sender},
 };
 use crate::{
@@ -63,14 +63,14 @@ async fn read(
     .await?;
     let read = read_range(node, mode, item, incoming).await;
     counted(match mode {
-        ReadMode::Linearizable => check_layer(node, item, is_frozen, read),
+        ReadMode::Linearizable => check_layer(node, item, is_frozen, read).await,
         ReadMode::Uncommitted | ReadMode::Stored => read,
     })
 }
 
 /// Tells a client that its stack is old (protocol LY9). The marker is looked up last, because it is
 /// set before chunks are removed.
-fn check_layer(
+async fn check_layer(
     node: &Node,
     item: &ReadItem,
     is_frozen: bool,
@@ -81,7 +81,13 @@ fn check_layer(
         return read;
     }
     let layer = item.chunk.inode;
-    match node.target_of(item.chain)?.marker(layer)? {
+    let target = node.target_of(item.chain)?;
+    let marker = if is_missing {
+        gone::marker(node, &target, item.chunk).await?
+    } else {
+        target.marker(layer)?
+    };
+    match marker {
         Some(_) if !is_frozen && !node.env.makes_mistake(Mistake::ReadSealed) => Err(Status::new(
             StatusCode::Sealed,
             format!("layer {layer} is sealed"),

@@ -9,14 +9,16 @@ use common::{
 use engine::Hashed;
 use types::{
     checksum::Checksum,
-    chunk::{ChunkId, UpdateTag},
+    chunk::{ChunkId, Update, UpdateTag},
     id::ClientId,
-    rpc::storage::{Change, Marker, UpdateDone, UpdateItem},
+    layout::CHUNK_SIZE_MAX,
+    rpc::storage::{Change, Guard, Marker, UpdateDone, UpdateItem},
     status::{Status, StatusCode},
     user::Sharer,
+    version::ChainVersion,
 };
 
-use super::{change, forwarder::NewVersion};
+use super::{change, forwarder::NewVersion, gone};
 use crate::{
     metrics,
     node::Node,
@@ -117,11 +119,37 @@ async fn admit(
     Ok(done)
 }
 
+/// Removes a chunk of a file that is gone. That can be repeated, so it needs no tag.
+pub(super) async fn remove(
+    node: &Node,
+    target: &Target,
+    chunk: ChunkId,
+    chain_version: ChainVersion,
+    deadline: Instant,
+) -> Result<(), Status> {
+    check_chunk(node, target, chunk)?;
+    let item = UpdateItem {
+        chain: target.chain,
+        chain_version,
+        chunk,
+        chunk_size: CHUNK_SIZE_MAX,
+        update: Update::Remove,
+        payload: None,
+        checksum: Checksum::default(),
+        tag: node.untagged(),
+        guard: Guard::None,
+        capability: None,
+    };
+    run(node, target, &item, None, Sharer::Background, deadline)
+        .await
+        .map(drop)
+}
+
 /// Rejects writes to the chunk index that holds a layer's seal. Sealed layers are checked after
 /// deduplication, so that the retry of a finished write gets its first result (LY4).
 fn check_chunk(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), Status> {
-    if chunk == ChunkId::marker(chunk.inode) {
-        let why = "no file has a chunk with the highest index";
+    if chunk == ChunkId::marker(chunk.inode) || chunk.inode == ChunkId::HORIZON.inode {
+        let why = "no file has the id 0, or a chunk with the highest index";
         return Err(Status::new(StatusCode::InvalidArgument, why).refused());
     }
     if node.env.makes_mistake(Mistake::SealBeforeTags)
@@ -142,10 +170,18 @@ async fn run(
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
     let _locked = target.lock_chunk(&node.env, item.chunk, deadline).await?;
+    let marker = match item.update {
+        // It may run whether the file is gone or not.
+        Update::Remove => target.marker(item.chunk.inode)?,
+        _ => gone::marker(node, target, item.chunk).await?,
+    };
+    if marker.is_none() {
+        super::horizon::unlist(node, target, item.chunk.inode, deadline).await?;
+    }
     // Waiting for the lock may have taken long, and the map may be another one now (W3).
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
     node.check(target, &target.view(), head)?;
-    let marker = target.marker(item.chunk.inode)?;
+
     let mut at_head = AtHead::new(item)
         .with_marker(marker.filter(|_| !node.env.makes_mistake(Mistake::WriteSealed)));
     let mut next = look(target, item, &mut at_head)?;
@@ -171,7 +207,7 @@ async fn run(
         chunk_size: item.chunk_size,
         change: Change::Update(item.update),
         update_version,
-        tag: Some(item.tag),
+        tag: Some(item.tag).filter(|tag| *tag != node.untagged()),
         payload,
         checksum: item.checksum,
     };

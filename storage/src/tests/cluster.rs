@@ -215,6 +215,7 @@ impl Cluster {
             routing,
             polling: common::env::Polling::default(),
             scrub_interval: None,
+            forget_after: Duration::from_millis(50),
         }));
         node.set_disks(vec![Arc::new(Disk::new(opened, self.limits))]);
         node.lease.renew(self.env.now(), Duration::from_secs(3600));
@@ -235,6 +236,32 @@ impl Cluster {
             handler,
         };
         self.nodes.lock().insert(id, Arc::new(running));
+    }
+
+    /// Starts a metadata server for which all files but that of `chunk` are gone.
+    pub(crate) async fn start_meta(&self, shutdown: &Shutdown) -> Server {
+        let routes =
+            net::Router::new().on::<types::rpc::meta::FindGone, _>(async |(), mut ids, _| {
+                ids.retain(|id| *id != chunk(0).inode);
+                Ok(ids)
+            });
+        let (id, addresses) = (NodeId(99), vec!["mem://meta".to_owned()]);
+        let server = self
+            .endpoint
+            .serve(&addresses[0], Arc::new(routes), shutdown.signal())
+            .await
+            .unwrap();
+        let entry = NodeEntry {
+            id,
+            kind: NodeKind::Meta,
+            addresses,
+            ..self.map.lock().nodes[&NodeId(1)].clone()
+        };
+        self.map.lock().nodes.insert(id, entry);
+        self.set_chain(&Vec::from_iter(
+            self.serving().into_iter().map(|id| (id, Serving)),
+        ));
+        server
     }
 
     /// Ends a node at once. Its directory stays.

@@ -154,10 +154,15 @@ fn query_cases(target: u64, version: ChainVersion) -> Vec<Case> {
     cases
 }
 
-fn forward(change: Option<Change>, version: ChainVersion, update_version: u32) -> ForwardRequest {
+pub(super) fn forward(
+    change: Option<Change>,
+    version: ChainVersion,
+    update_version: u32,
+) -> ForwardRequest {
     let payload = change.and_then(Change::payload_length).is_some();
     ForwardRequest {
         sharer: types::user::Sharer::Background,
+        horizon: Default::default(),
         chain: CHAIN,
         chain_version: version,
         from: TargetId(1),

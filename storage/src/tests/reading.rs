@@ -101,6 +101,7 @@ async fn what_the_head_does_not_have_is_shown_by_nobody() {
     let cluster = Cluster::start(3).await;
     let request = ForwardRequest {
         sharer: types::user::Sharer::Background,
+        horizon: Default::default(),
         chain: CHAIN,
         chain_version: cluster.version(),
         from: TargetId(1),

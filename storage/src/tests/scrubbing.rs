@@ -132,3 +132,26 @@ async fn a_round_that_ended_is_followed_by_rest_and_a_failed_disk_ends_it() {
     let mut other = self::scrubber(&cluster, 1);
     assert_eq!(other.step().await, Next::Done);
 }
+
+/// Checks protocol GW7.
+#[tokio::test]
+async fn a_round_continues_after_each_restart_and_a_late_one_is_reported() {
+    for count in [70_u32, 700] {
+        let (cluster, mut verified) = (Cluster::start(1).await, 0);
+        for index in 0..count {
+            cluster.write(1, chunk(index), 0, b"data").await.unwrap();
+        }
+        std::fs::write(cluster.disk_dir(1).join("SCRUB"), "1000").unwrap();
+        for left in (0..count.div_ceil(64)).rev() {
+            let mut scrubber = scrubber(&cluster, 1);
+            scrubber.step().await;
+            scrubber.store(&cluster.engine(1)).await;
+            verified += scrubber.total().chunks;
+            assert_eq!(
+                cluster.target(1).disk.take_traffic(DAY).1.is_scrub_late,
+                left > 0
+            );
+        }
+        assert_eq!(verified, u64::from(count));
+    }
+}

@@ -39,6 +39,9 @@ const TRANSACTION_TOO_OLD: Code = 1007;
 const FUTURE_VERSION: Code = 1009;
 const NOT_COMMITTED: Code = 1020;
 const COMMIT_UNKNOWN: Code = 1021;
+const PROCESS_BEHIND: Code = 1037;
+const DATABASE_LOCKED: Code = 1038;
+const TRANSACTION_TOO_LARGE: Code = 2101;
 const NO_CLUSTER_FILE: Code = 1515;
 const CONNECTION_STRING_INVALID: Code = 2104;
 const CLIENT_INVALID_OPERATION: Code = 2000;
@@ -74,6 +77,7 @@ extern "C" fn fdb_get_error(code: Code) -> *const c_char {
         NOT_COMMITTED => c"not committed due to conflict",
         COMMIT_UNKNOWN => c"commit unknown result",
         CLIENT_INVALID_OPERATION => c"invalid operation",
+        DATABASE_LOCKED => c"database is locked",
         KEY_TOO_LARGE => c"key length exceeds limit",
         VALUE_TOO_LARGE => c"value length exceeds limit",
         _ => c"an error that the substitute does not know",
@@ -86,18 +90,18 @@ extern "C" fn fdb_error_predicate(predicate: c_int, code: Code) -> c_int {
     const RETRYABLE: c_int = 50_000;
     const MAYBE_COMMITTED: c_int = 50_001;
     const RETRYABLE_NOT_COMMITTED: c_int = 50_002;
+    let is_refused = [
+        TRANSACTION_TOO_OLD,
+        FUTURE_VERSION,
+        NOT_COMMITTED,
+        PROCESS_BEHIND,
+        DATABASE_LOCKED,
+    ]
+    .contains(&code);
     let holds = match predicate {
-        RETRYABLE => [
-            TRANSACTION_TOO_OLD,
-            FUTURE_VERSION,
-            NOT_COMMITTED,
-            COMMIT_UNKNOWN,
-        ]
-        .contains(&code),
+        RETRYABLE => is_refused || code == COMMIT_UNKNOWN,
         MAYBE_COMMITTED => code == COMMIT_UNKNOWN,
-        RETRYABLE_NOT_COMMITTED => {
-            [TRANSACTION_TOO_OLD, FUTURE_VERSION, NOT_COMMITTED].contains(&code)
-        }
+        RETRYABLE_NOT_COMMITTED => is_refused,
         _ => false,
     };
     holds.into()

@@ -6,12 +6,16 @@ use std::{
     collections::{BTreeMap, VecDeque},
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     ops::Range,
-    sync::{LazyLock, Mutex},
+    sync::{
+        LazyLock, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
 use crate::{
-    COMMIT_UNKNOWN, Code, KEY_TOO_LARGE, NOT_COMMITTED, TRANSACTION_TOO_OLD, VALUE_TOO_LARGE,
+    COMMIT_UNKNOWN, Code, KEY_TOO_LARGE, NOT_COMMITTED, TRANSACTION_TOO_LARGE, TRANSACTION_TOO_OLD,
+    VALUE_TOO_LARGE,
 };
 
 /// A transaction may read versions that are at most this old: five seconds.
@@ -24,7 +28,8 @@ const VALUE_BYTES_MAX: usize = 100_000;
 const PAGE_BYTES_MAX: usize = 80_000;
 /// A shard ends behind one in this many keys. Real ones are far larger, so that their borders are
 /// rarely met.
-const SHARD_KEYS: u64 = 8;
+pub(crate) static SHARD_KEYS: AtomicU64 = AtomicU64::new(8);
+const TRANSACTION_BYTES_MAX: usize = 10_000_000;
 
 pub(crate) type Key = Vec<u8>;
 
@@ -53,6 +58,21 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
+    /// What counts for the limit: the changes, and the ranges for conflicts.
+    fn bytes(&self) -> usize {
+        let of_range = |it: &Range<Key>| it.start.len() + it.end.len();
+        let changes = self.mutations.iter().map(|it| match it {
+            Mutation::Set(key, value) | Mutation::SetStamped(key, _, value) => {
+                key.len() + value.len()
+            }
+            Mutation::ClearRange(range) => of_range(range),
+            Mutation::Add(key, _) | Mutation::Max(key, _) => key.len() + 8,
+        });
+        changes
+            .chain(self.reads.iter().chain(&self.writes).map(of_range))
+            .sum()
+    }
+
     /// `sent` is the key as the interface receives it. For a key with a versionstamp, this includes
     /// the position at its end.
     pub(crate) fn write(&mut self, sent: &[u8], value: &[u8], mutation: Mutation) {
@@ -98,6 +118,9 @@ pub(crate) struct Store {
     written: VecDeque<(u64, Range<Key>)>,
     version: u64,
     commits: u64,
+    /// No version before the last recovery can be read.
+    first: u64,
+    saved: BTreeMap<Key, Values>,
 }
 
 /// The only store of the process.
@@ -107,6 +130,8 @@ pub(crate) fn with<T>(work: impl FnOnce(&mut Store) -> T) -> T {
         written: VecDeque::new(),
         version: 1,
         commits: 0,
+        first: 0,
+        saved: BTreeMap::new(),
     });
     work(&mut STORE.lock().expect("nothing panics with this lock"))
 }
@@ -128,7 +153,7 @@ fn fill(found: impl Iterator<Item = (Key, Vec<u8>)>, limits: &Limits) -> Page {
         bytes += key.len() + value.len();
         let ends_shard = BuildHasherDefault::<DefaultHasher>::default()
             .hash_one(&key)
-            .is_multiple_of(SHARD_KEYS);
+            .is_multiple_of(SHARD_KEYS.load(Relaxed));
         items.push((key, value));
         if items.len() == limits.items || bytes >= limits.bytes.min(PAGE_BYTES_MAX) || ends_shard {
             return (items, true);
@@ -138,6 +163,20 @@ fn fill(found: impl Iterator<Item = (Key, Vec<u8>)>, limits: &Limits) -> Page {
 }
 
 impl Store {
+    pub(crate) fn recover(&mut self) {
+        self.version = self.version() + 1;
+        self.first = self.version;
+    }
+
+    pub(crate) fn save(&mut self) {
+        self.saved = self.keys.clone();
+    }
+
+    pub(crate) fn restore(&mut self) {
+        self.keys = self.saved.clone();
+        self.recover();
+    }
+
     /// The newest version. It advances by a million per second, whether there are commits or not.
     pub(crate) fn version(&mut self) -> u64 {
         static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -148,7 +187,7 @@ impl Store {
 
     /// Checks that a version can still be read.
     pub(crate) fn check(&mut self, version: u64) -> Result<&Self, Code> {
-        if version + VERSIONS_KEPT < self.version() {
+        if version < self.first || version + VERSIONS_KEPT < self.version() {
             Err(TRANSACTION_TOO_OLD)
         } else {
             Ok(self)
@@ -182,6 +221,9 @@ impl Store {
         }
         if commit.mutations.is_empty() && commit.writes.is_empty() {
             return Ok(None);
+        }
+        if commit.bytes() > TRANSACTION_BYTES_MAX {
+            return Err(TRANSACTION_TOO_LARGE);
         }
         self.commits += 1;
         let fault = fault_at(self.commits);

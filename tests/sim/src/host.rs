@@ -154,6 +154,7 @@ impl Host {
             node_id: self.id,
             listen: format!("mem://{name}"),
             mgmtd: self.context.managers.clone(),
+            forget_seconds: 1,
             ..StorageConfig::default()
         };
         let opened = (0..).zip(opened).map(|(index, (engine, _))| OpenedDisk {
@@ -196,6 +197,8 @@ impl Host {
             small_update_bytes: 8 << 10,
             reserve_bytes: 0,
             capacity_bytes: self.capacity_bytes,
+            group_bytes_max: 0,
+            sums_cache_bytes: 4096,
             ..EngineConfig::default()
         };
         let (env, power) = (&self.context.env, self.power.clone());

@@ -103,13 +103,14 @@ pub const CHAIN_MISTAKES: [Mistake; 2] = [Mistake::AppendAnywhere, Mistake::Read
 
 /// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has
 /// those that need only metadata servers.
-pub const LAYER_MISTAKES: [Mistake; 14] = [
+pub const LAYER_MISTAKES: [Mistake; 15] = [
     Mistake::FreezeWithoutSeal,
     Mistake::WriteSealed,
     Mistake::SealWithoutWaiting,
     Mistake::ReadSealed,
     Mistake::KeepStack,
     Mistake::RetiredIsHole,
+    Mistake::ForgottenIsNew,
     Mistake::CopyUpAgain,
     Mistake::CutOnlyTop,
     Mistake::SealOneChain,

@@ -1,14 +1,20 @@
-//! Checks the rules of docs/internals/protocol/20-servers.md in every state that a tiny cluster can
+//! Checks the rules of the protocol (MS1 to MS9, and GW1) in every state that a tiny cluster can
 //! reach, and that each planted mistake is found. `WAY=1` prints the steps to each mistake.
 //!
 //! Messages and commits take any time. A commit conflicts (`dirty`) if a key that it has read for
 //! conflict was written since. Time is a step that can happen whenever the clocks allow it.
 
+mod forgetting;
 mod marks;
 mod writers;
 
-use std::collections::{hash_map::DefaultHasher, hash_map::Entry, HashMap, VecDeque};
-use std::hash::{Hash, Hasher};
+use std::{
+    collections::{
+        HashMap, VecDeque,
+        hash_map::{DefaultHasher, Entry},
+    },
+    hash::{Hash, Hasher},
+};
 
 type Steps<S> = Vec<(&'static str, S)>;
 
@@ -64,22 +70,49 @@ fn check<M: Model>(name: &str, mistake: &str, model: M) -> bool {
             }
         }
     }
-    println!("{name}, {mistake}: no rule is broken in all {} states", before.len());
+    println!(
+        "{name}, {mistake}: no rule is broken in all {} states",
+        before.len()
+    );
     mistake.is_empty()
 }
 
 fn main() {
     let mut is_right = true;
     for mistake in marks::MISTAKES {
-        let (units, servers) = (1 + usize::from(mistake.contains("unit")), 1 + usize::from(mistake.contains("another term")));
-        is_right &= check("marks", mistake, marks::Marks { mistake, units, servers, changes: 1 });
+        let (units, servers) = (
+            1 + usize::from(mistake.contains("unit")),
+            1 + usize::from(mistake.contains("another term")),
+        );
+        is_right &= check(
+            "marks",
+            mistake,
+            marks::Marks {
+                mistake,
+                units,
+                servers,
+                changes: 1,
+            },
+        );
     }
     for (units, servers, changes) in [(1, 1, 3), (2, 1, 2), (1, 2, 1)] {
         let name = format!("marks ({units} units, {servers} servers beside X, {changes} changes)");
-        is_right &= check(&name, "", marks::Marks { mistake: "", units, servers, changes });
+        is_right &= check(
+            &name,
+            "",
+            marks::Marks {
+                mistake: "",
+                units,
+                servers,
+                changes,
+            },
+        );
     }
     for mistake in writers::MISTAKES.into_iter().chain([""]) {
         is_right &= check("writers", mistake, writers::Writers(mistake));
+    }
+    for mistake in forgetting::MISTAKES.into_iter().chain([""]) {
+        is_right &= check("forgetting", mistake, forgetting::Forgetting(mistake));
     }
     std::process::exit(i32::from(!is_right));
 }

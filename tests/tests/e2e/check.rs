@@ -235,6 +235,7 @@ impl Vandal<'_> {
         let thief = Attacker::new(self.0, key, Transports::tcp());
         let request = ForwardRequest {
             sharer: types::user::Sharer::Background,
+            horizon: Default::default(),
             chain,
             chain_version,
             from: head,

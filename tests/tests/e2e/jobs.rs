@@ -252,7 +252,8 @@ fn a_running_node_takes_a_replacement_and_an_additional_disk() {
         .join("lost");
     under_load(&cluster, "replace a disk", PAUSE_LIMIT, || {
         fs::rename(&old, &lost).expect("the disk can be taken away");
-        until_status(&cluster, "its mark is gone");
+        // The watch of the mark notices it, or a write that needs a new file.
+        until_status(&cluster, "disk 0 of node 2 is out of service");
         wait::until("the node to close the files of the disk", LIMIT, || {
             let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
                 .expect("the node runs")

@@ -499,7 +499,7 @@ fn updates_that_need_more_than_the_free_space_take_no_head_out_of_its_chain() {
     let cluster = Cluster::up(&["--storage", "2", "--replicas", "2"]);
     cluster.dev(&["down"]).expect_ok("dev down");
     for node in ["storage-1", "storage-2"] {
-        cluster.configure(node, "capacity_bytes", "1400000000");
+        cluster.configure(node, "capacity_bytes", "875000000");
     }
     cluster.dev_up(&[]).expect_ok("dev up");
     cluster.wait_all_serving();

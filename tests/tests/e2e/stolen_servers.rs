@@ -314,6 +314,7 @@ fn pose_as_predecessor(attacker: &Attacker, whole: &Chain, chunk: ChunkId) {
     let tail = attacker.address(target);
     let forward = storage::ForwardRequest {
         sharer: types::user::Sharer::Background,
+        horizon: Default::default(),
         chain,
         chain_version,
         from,

@@ -3,12 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     time::Duration,
 };
 
 use client::Client;
 use common::sync::Mutex;
 use futures::{StreamExt as _, future::try_join_all, stream};
+use meta::backup::large_map::LargeMap;
 use types::{
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta},
@@ -43,9 +45,9 @@ pub(super) struct Found {
     pub(super) chunks: u64,
     pub(super) unchecked: BTreeSet<ChainId>,
     /// For each file: the bytes of its chunks, and where the last one ends.
-    pub(super) held: BTreeMap<InodeId, (u64, u64)>,
+    pub(super) held: LargeMap<InodeId, (u64, u64)>,
     /// The number of shards of each coded layer.
-    pub(super) shards: BTreeMap<InodeId, u64>,
+    pub(super) shards: LargeMap<InodeId, u64>,
     /// Inodes that the namespace has no file for, with their chains.
     pub(super) unknown: BTreeMap<InodeId, BTreeSet<ChainId>>,
     pub(super) outside: BTreeMap<InodeId, Vec<(ChainId, u32)>>,
@@ -63,7 +65,7 @@ impl Found {
             .any(|it| self.unchecked.contains(it))
     }
 
-    /// Counts a chunk that a chain has, unless it belongs to the log or the image of the namespace.
+    /// Counts a chunk that a chain has, unless it is its horizon or belongs to the namespace.
     fn count(
         &mut self,
         map: &RoutingInfo,
@@ -72,13 +74,13 @@ impl Found {
         id: ChunkId,
         length: u32,
     ) {
-        if types::stored_namespace::owns(id.inode) {
+        if types::stored_namespace::owns(id.inode) || id == ChunkId::HORIZON {
             return;
         }
         self.chunks += 1;
         match file {
             None => drop(self.unknown.entry(id.inode).or_default().insert(chain)),
-            Some(file) if file.layout.is_coded() => *self.shards.entry(id.inode).or_default() += 1,
+            Some(file) if file.layout.is_coded() => self.shards.change(id.inode, |it| *it += 1),
             Some(file)
                 if file
                     .layout
@@ -91,11 +93,12 @@ impl Found {
                     .push((chain, id.index));
             }
             Some(file) => {
-                let (bytes, end) = self.held.entry(id.inode).or_default();
-                *bytes += u64::from(length);
-                *end = (*end).max(
-                    u64::from(id.index) * u64::from(file.layout.chunk_size) + u64::from(length),
-                );
+                self.held.change(id.inode, |(bytes, end)| {
+                    *bytes += u64::from(length);
+                    *end = (*end).max(
+                        u64::from(id.index) * u64::from(file.layout.chunk_size) + u64::from(length),
+                    );
+                });
             }
         }
     }
@@ -106,11 +109,13 @@ impl Found {
 pub(super) struct Chains<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) client: &'a Client,
+    /// The files are those of one tree, and other chunks need not be read.
+    pub(super) skips_others: bool,
 }
 
 impl Chains<'_> {
     /// The first look at all chains.
-    pub(super) async fn read_all(self, files: &BTreeMap<InodeId, File>, verifies: bool) -> Found {
+    pub(super) async fn read_all(self, files: &LargeMap<InodeId, File>, verifies: bool) -> Found {
         let (map, found) = (self.client.routing.current(), Mutex::new(Found::default()));
         let read = async |chain: &ChainId| {
             if let Err(status) = self.read(*chain, files, verifies, &found).await {
@@ -137,7 +142,7 @@ impl Chains<'_> {
     async fn read(
         self,
         chain: ChainId,
-        files: &BTreeMap<InodeId, File>,
+        files: &LargeMap<InodeId, File>,
         verifies: bool,
         found: &Mutex<Found>,
     ) -> Result<(), Status> {
@@ -145,7 +150,13 @@ impl Chains<'_> {
             inode: InodeId(0),
             index: 0,
         });
-        while let Some(start) = from {
+        while let Some(mut start) = from {
+            if self.skips_others {
+                let Some((inode, _)) = files.first(Bound::Included(start.inode)) else {
+                    break;
+                };
+                start = start.max(ChunkId { inode, index: 0 });
+            }
             let replicas = self.pages(chain, start, PAGE, verifies).await?;
             // Only so far all replicas have answered.
             from = replicas
@@ -183,7 +194,10 @@ impl Chains<'_> {
                     found.differing.push((chain, id));
                 }
                 if let Some((_, length, _)) = content(records[0]) {
-                    found.count(&map, files.get(&id.inode), chain, id, length);
+                    let file = files.get(id.inode);
+                    if file.is_some() || !self.skips_others {
+                        found.count(&map, file.as_ref(), chain, id, length);
+                    }
                 }
             }
         }

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client::{Client, Layers};
 use common::collect::CollectTree as _;
-use meta::{backup::check::Subject, store::filesets::references::ReferenceHolder};
+use meta::{
+    backup::{check::Subject, large_map::LargeMap},
+    store::filesets::references::ReferenceHolder,
+};
 use types::{
     chunk::ChunkId,
     code::Coding,
@@ -42,16 +45,20 @@ pub(super) async fn check(
     top: InodeId,
     verifies: bool,
 ) -> anyhow::Result<Report> {
-    let chains = Chains { cluster, client };
-    let mut first = Scan::take(client, |_| top != ROOT_INODE).await?;
+    let chains = Chains {
+        cluster,
+        client,
+        skips_others: top != ROOT_INODE,
+    };
+    let mut first = Scan::take(client, |_| chains.skips_others).await?;
+    if chains.skips_others {
+        first.keep_within(top);
+    }
     // The files may lie on chains that were created after this command has got its map.
     client.routing.offer(cluster.routing().await?);
     let found = chains.read_all(&first.files, verifies).await;
     let mut report = Report {
-        files: first
-            .present_files()
-            .filter(|id| first.paths.is_within(*id, top))
-            .count() as u64,
+        files: first.present_files().count() as u64,
         chunks: found.chunks,
         unchecked_chains: found.unchecked.clone(),
         has_sums: first.is_frozen,
@@ -104,11 +111,11 @@ pub(super) async fn check(
 
 /// A chunk has the id of its layer. Its finding gets a file with that layer instead, if possible a
 /// present one.
-fn name_files(layered: &BTreeMap<ReferenceHolder, Layered>, report: &mut Report) {
+fn name_files(layered: &LargeMap<ReferenceHolder, Layered>, report: &mut Report) {
     let is_of_chunk =
         |it: &&mut Problem| matches!(it.kind, Kind::DamagedChunk | Kind::ReplicasDiffer);
     for problem in report.problems.iter_mut().filter(is_of_chunk) {
-        let holders = layered.iter().filter(|(_, it)| {
+        let holders = layered.entries().filter(|(_, it)| {
             problem
                 .inode
                 .is_some_and(|layer| it.layers.contains(&layer))
@@ -211,12 +218,12 @@ async fn of_namespace(
 /// The files whose chunks hold too little, or reach too far.
 async fn of_files(
     client: &Client,
-    files: BTreeMap<InodeId, File>,
+    files: LargeMap<InodeId, File>,
     found: &Found,
 ) -> Result<Vec<Problem>, Status> {
     let (map, mut problems) = (client.routing.current(), Vec::new());
-    for (inode, file) in files {
-        let (bytes, end) = found.held.get(&inode).copied().unwrap_or_default();
+    for (inode, file) in files.entries() {
+        let (bytes, end) = found.held.get(inode).unwrap_or_default();
         let is_suspect = bytes < file.data || file.length.is_some_and(|length| end > length);
         if is_suspect && found.has_all_of(&map, &file) {
             problems.extend(of_file(client, inode).await?);
@@ -229,33 +236,34 @@ async fn of_files(
 /// suspects in snapshots and in the trash.
 async fn of_layered(
     client: &Client,
-    layered: &BTreeMap<ReferenceHolder, Layered>,
-    layers: &BTreeMap<InodeId, File>,
+    layered: &LargeMap<ReferenceHolder, Layered>,
+    layers: &LargeMap<InodeId, File>,
     found: &Found,
     report: &mut Report,
 ) -> Result<Vec<ReferenceHolder>, Status> {
     let (map, mut short) = (client.routing.current(), Vec::new());
-    for (holder, file) in layered {
+    for (holder, file) in layered.entries() {
         if !file
             .layers
             .iter()
-            .filter_map(|it| layers.get(it))
-            .all(|it| found.has_all_of(&map, it))
+            .filter_map(|it| layers.get(*it))
+            .all(|it| found.has_all_of(&map, &it))
         {
             continue;
         }
         let coded = file
             .layers
             .last()
-            .and_then(|id| Some((*id, &layers.get(id)?.layout)))
+            .and_then(|id| Some((*id, layers.get(*id)?.layout)))
             .filter(|(_, it)| it.is_coded());
-        if let Some((layer, layout)) = coded {
+        if let Some((layer, layout)) = &coded {
             report
                 .problems
-                .extend(of_coded(client, holder.inode, layer, layout, found).await?);
+                .extend(of_coded(client, holder.inode, *layer, layout, found).await?);
         }
-        let held = file.layers.iter().filter_map(|it| found.held.get(it));
+        let held = file.layers.iter().filter_map(|it| found.held.get(*it));
         let coded_bytes = coded
+            .as_ref()
             .and_then(|(_, it)| it.coding())
             .map_or(0, |it| it.length);
         let is_short = held.map(|(bytes, _)| bytes).sum::<u64>() + coded_bytes < file.data;
@@ -263,7 +271,7 @@ async fn of_layered(
         if file.is_present && (is_short || file.layers.len() > 1) {
             report.problems.extend(of_file(client, holder.inode).await?);
         } else if is_short {
-            short.push(*holder);
+            short.push(holder);
         }
     }
     Ok(short)
@@ -278,8 +286,7 @@ async fn of_coded(
     found: &Found,
 ) -> Result<Option<Problem>, Status> {
     let is_short = |it: &Coding| {
-        found.shards.get(&layer).copied().unwrap_or(0)
-            != u64::from(it.stripes()) * it.code.width() as u64
+        found.shards.get(layer).unwrap_or(0) != u64::from(it.stripes()) * it.code.width() as u64
     };
     let Some(coding) = layout.coding().filter(is_short) else {
         return Ok(None);
@@ -317,7 +324,7 @@ async fn of_coded(
 fn of_kept(short: &[ReferenceHolder], first: &Scan, second: &Scan) -> Vec<Problem> {
     let lasting = short
         .iter()
-        .filter(|it| first.layered.get(it) == second.layered.get(it));
+        .filter(|it| first.layered.get(**it) == second.layered.get(**it));
     let problem = |holder: &ReferenceHolder| {
         let holding = if holder.copy == 0 {
             "the trash"
@@ -460,7 +467,7 @@ async fn of_unknown(client: &Client, found: &Found, second: &Scan, report: &mut 
     let unknown = found
         .unknown
         .iter()
-        .filter(|(inode, _)| !second.files.contains_key(inode) && !second.garbage.contains(inode));
+        .filter(|(inode, _)| !second.files.contains(**inode) && !second.garbage.contains(**inode));
     for (inode, chains) in unknown {
         let mut left = Vec::new();
         for chain in chains {

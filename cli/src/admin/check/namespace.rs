@@ -1,17 +1,20 @@
 //! Reads all records of the namespace, twice, and checks their invariants (protocol CK1).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use client::Client;
-use meta::store::filesets::references::ReferenceHolder;
 use meta::{
     backup::{
         check::{Inodes, Problems},
+        large_map::LargeMap,
         paths::Paths,
         source::Source as _,
     },
-    store::record::{self, Record},
+    store::{
+        filesets::references::ReferenceHolder,
+        record::{self, Record},
+    },
 };
 use types::{
     id::{ClientId, InodeId},
@@ -23,8 +26,9 @@ use types::{
 use crate::admin::file::ask;
 
 /// What the chunks of a file are compared with.
-#[derive(Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct File {
+    pub(super) is_layer: bool,
     pub(super) layout: Layout,
     /// Its length, unless its chunks may rightly reach further.
     pub(super) length: Option<u64>,
@@ -45,6 +49,7 @@ impl File {
         let is_settled = truncating.is_none() && inode.data_set.is_none();
         let is_counted = is_settled && inode.flags.contains(InodeFlags::HOLES_KNOWN);
         Some(Self {
+            is_layer: false,
             layout: layout.clone(),
             length: is_settled.then(|| inode.length()),
             data: if is_counted { inode.used() } else { 0 },
@@ -53,7 +58,7 @@ impl File {
 }
 
 /// A file with layers, or one in a snapshot or in the trash.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Layered {
     pub(super) layers: Vec<InodeId>,
     /// The bytes that these hold at least.
@@ -69,10 +74,10 @@ pub(super) struct Scan {
     /// When it began, on the clock of the server.
     pub(super) began_ns: u64,
     /// The ordinary files and the layers, by the ids of their chunks.
-    pub(super) files: BTreeMap<InodeId, File>,
-    pub(super) layered: BTreeMap<ReferenceHolder, Layered>,
+    pub(super) files: LargeMap<InodeId, File>,
+    pub(super) layered: LargeMap<ReferenceHolder, Layered>,
     /// The inodes and layers whose chunks are about to be removed, or are being written by a merge.
-    pub(super) garbage: BTreeSet<InodeId>,
+    pub(super) garbage: LargeMap<InodeId>,
     /// The files without a name that are open, with their sizes and clients.
     pub(super) kept: BTreeMap<InodeId, (u64, Vec<ClientId>)>,
     /// The names of all directories, and of the files that were wanted.
@@ -113,15 +118,15 @@ impl Scan {
         let second = |key: &[u8], value: &[u8]| {
             names.read(key, value);
             match record::read(key, value) {
-                Ok(Record::Garbage(entry)) => drop(scan.garbage.insert(entry.inode)),
+                Ok(Record::Garbage(entry)) => scan.garbage.insert(entry.inode, ()),
                 // A layer can move from one record to another meanwhile, but its references lie
                 // side by side.
-                Ok(Record::LayerReference(layer, _)) => drop(scan.garbage.insert(layer)),
+                Ok(Record::LayerReference(layer, _)) => scan.garbage.insert(layer, ()),
                 // So can an ordinary file, between the trash and the namespace.
-                Ok(Record::Inode(inode)) if !scan.files.contains_key(&inode.id) => {
-                    scan.garbage.insert(inode.id);
+                Ok(Record::Inode(inode)) if !scan.files.contains(inode.id) => {
+                    scan.garbage.insert(inode.id, ());
                 }
-                Ok(Record::Kept(inode, _)) => drop(scan.garbage.insert(inode.id)),
+                Ok(Record::Kept(inode, _)) => scan.garbage.insert(inode.id, ()),
                 Ok(Record::Session(session)) => {
                     scan.kept
                         .entry(session.inode)
@@ -146,13 +151,31 @@ impl Scan {
         Ok(scan)
     }
 
+    /// Forgets the files that are not `top` or below it.
+    pub(super) fn keep_within(&mut self, top: InodeId) {
+        let (files, layered) = (
+            std::mem::take(&mut self.files),
+            std::mem::take(&mut self.layered),
+        );
+        let is_within = |id| self.paths.is_within(id, top);
+        self.files
+            .extend(files.entries().filter(|it| is_within(it.0)));
+        for (holder, file) in layered.entries().filter(|it| is_within(it.0.inode)) {
+            self.files.extend(
+                file.layers
+                    .iter()
+                    .filter_map(|id| Some((*id, files.get(*id)?))),
+            );
+            self.layered.insert(holder, file);
+        }
+    }
+
     /// The files that are neither in the trash nor copies for snapshots.
     pub(super) fn present_files(&self) -> impl Iterator<Item = InodeId> {
-        let layers = BTreeSet::from_iter(self.layered.values().flat_map(|it| &it.layers));
-        let ordinary = self.files.keys().filter(move |id| !layers.contains(id));
-        let layered = self.layered.iter().filter(|(_, it)| it.is_present);
+        let ordinary = self.files.entries().filter(|(_, it)| !it.is_layer);
+        let layered = self.layered.entries().filter(|(_, it)| it.is_present);
         ordinary
-            .copied()
+            .map(|it| it.0)
             .chain(layered.map(|(holder, _)| holder.inode))
     }
 
@@ -165,6 +188,7 @@ impl Scan {
             self.files.insert(
                 layer,
                 File {
+                    is_layer: true,
                     layout,
                     length,
                     data: 0,

@@ -20,7 +20,7 @@ const NAMES_MAX: usize = 1_000_000;
 
 /// After so many lookups in a directory that needed a server, the client lists it (protocol LE11).
 /// Programs look for many names that do not exist, for example modules and libraries.
-const LOOKUPS: u32 = 4;
+const LOOKUPS: u32 = 3;
 /// After each listing, the next one needs so many times as many lookups as before.
 const LOOKUPS_FACTOR: u32 = 4;
 /// The most names of a directory that is listed.
@@ -297,7 +297,7 @@ mod tests {
         let expected = [Some(6), Some(8), Some(9), None].map(|id| Some(id.map(InodeId)));
         assert_eq!(found, expected);
         // If the server has to be asked nevertheless, others change the directory.
-        assert_eq!((lookups(11), lookups(1)), (0, 1));
+        assert_eq!((lookups(8), lookups(1)), (0, 1));
 
         // The table is emptied before the names are noted, and not in between.
         names.names.lock().count = NAMES_MAX - 2;

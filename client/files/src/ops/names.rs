@@ -153,9 +153,10 @@ impl FileSystem {
                     Err(status) => return Err(status.clone()),
                 };
                 cache.names.knows(Name::new(parent, name), id, since);
-                self.parts
-                    .prefetch
-                    .prefetch_after(Name::new(parent, name), id.is_some());
+                self.parts.prefetch.prefetch_after(
+                    Name::new(parent, name),
+                    value.as_ref().ok().map(types::inode::Inode::kind),
+                );
                 match self.parts.writes.freshen(identity, value?, asked).await {
                     // The file was removed after the answer, so the name may lead to another one.
                     Err(status) if status.code == StatusCode::Stale && removed != id => {

@@ -6,6 +6,7 @@ use client::Reply;
 use types::{
     dentry::Name,
     id::InodeId,
+    inode::FileKind,
     lease::Fact,
     rpc::meta::{ReadDir, ReadDirReply, ReadDirRequest},
     user::Identity,
@@ -18,6 +19,9 @@ use crate::{
 
 /// How many files are asked for at once.
 const AHEAD: u32 = 512;
+
+/// So many names of a listing come with their attributes, if programs look for existing files.
+const DESCRIBED: u32 = 256;
 
 /// Fills the cache with names and attributes that programs will probably ask for.
 #[derive(Debug)]
@@ -35,17 +39,21 @@ impl Prefetch {
     pub(crate) fn prefetch_after(
         self: &Arc<Self>,
         Name { directory, name }: Name<'_>,
-        exists: bool,
+        found: Option<FileKind>,
     ) {
         if self.ctx.cache.names.asked(directory) {
             let this = self.clone();
             self.ctx.env().spawn_detached("list-names", async move {
-                if let Some(all) = this.all_names(directory).await {
+                // Directories beside this one are often those that other machines write to.
+                if let Some(all) = this
+                    .all_names(directory, found == Some(FileKind::File))
+                    .await
+                {
                     this.ctx.cache.names.listed(directory, all);
                 }
             });
         }
-        if exists && self.ctx.cache.names.goes_on(Name::new(directory, name)) {
+        if found.is_some() && self.ctx.cache.names.goes_on(Name::new(directory, name)) {
             let (this, after) = (self.clone(), name.to_vec());
             self.ctx.env().spawn_detached("look-ahead", async move {
                 let request = ReadDirRequest {
@@ -88,7 +96,7 @@ impl Prefetch {
     }
 
     /// `None` also if the directory is too large.
-    async fn all_names(&self, directory: InodeId) -> Option<Names> {
+    async fn all_names(&self, directory: InodeId, mut describes: bool) -> Option<Names> {
         let (mut names, mut first): (Vec<(Vec<u8>, InodeId)>, _) = (Vec::new(), None);
         while names.len() <= LISTED_MAX {
             let request = ReadDirRequest {
@@ -97,10 +105,19 @@ impl Prefetch {
                     .last()
                     .map(|(name, _)| name.clone())
                     .unwrap_or_default(),
-                limit: u32::try_from(LISTED_MAX + 1).unwrap_or(u32::MAX),
-                attributes: false,
+                limit: if describes {
+                    DESCRIBED
+                } else {
+                    u32::try_from(LISTED_MAX + 1).unwrap_or(u32::MAX)
+                },
+                attributes: std::mem::take(&mut describes),
             };
-            let page = self.cacheable_page(&request).await?;
+            let page = match self.cacheable_page(&request).await {
+                // One of the files may be changing.
+                None if request.attributes => continue,
+                page => page?,
+            };
+            self.learn_page(directory, &page.value, page.since);
             let since = *first.get_or_insert(page.since);
             let listed = page.value.entries.into_iter();
             names.extend(listed.map(|entry| (entry.name, entry.dentry.inode)));

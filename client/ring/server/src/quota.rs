@@ -8,7 +8,7 @@
 //!
 //! A user counts separately in each container, and has no reserve there (`process::tenant`).
 
-use std::{collections::BTreeMap, fs, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use common::sync::Mutex;
 use files::Tenant;
@@ -52,9 +52,6 @@ const RESOURCES: usize = 10;
 /// others have taken all of it.
 const RESERVED_PARTS: u64 = 32;
 
-/// Used where the size of the machine's memory is unknown.
-const MEMORY_BYTES: u64 = 1 << 40;
-
 /// Counts what the daemon keeps for the programs of each user, and refuses what exceeds its bounds.
 #[derive(Debug)]
 pub(crate) struct Quotas {
@@ -75,21 +72,13 @@ struct Used {
 
 impl Default for Quotas {
     fn default() -> Self {
-        let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         Self {
-            memory_bytes: total_memory(&text).unwrap_or(MEMORY_BYTES),
+            memory_bytes: common::config::memory::machine_memory_bytes(),
             descriptors: getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX),
             owner: geteuid().as_raw(),
             used: Mutex::default(),
         }
     }
-}
-
-/// The size of the machine's memory according to `/proc/meminfo`.
-fn total_memory(text: &str) -> Option<u64> {
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = total?.trim().strip_suffix(" kB")?;
-    kib.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// A part of the quota of a user. Given back when it is dropped.
@@ -265,9 +254,6 @@ mod tests {
 
     #[test]
     fn the_memory_of_the_machine_is_known() {
-        let text = "MemTotal:       32 kB\nMemFree:        5 kB\n";
-        assert_eq!(total_memory(text), Some(32 << 10));
-        assert_eq!(total_memory(""), None);
         let quotas = Arc::new(Quotas::default());
         let all = quotas.take(1, Resource::MemoryBytes, quotas.memory_bytes);
         assert!(all.is_ok());

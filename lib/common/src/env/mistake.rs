@@ -141,6 +141,8 @@ pub enum Mistake {
     KeepStack,
     /// A removed chunk of a retired layer is read as a hole (LY8).
     RetiredIsHole,
+    /// A layer that a chain has forgotten counts as one without chunks (GW1).
+    ForgottenIsNew,
     /// A chunk is copied to the top layer although another client has done that (LY3).
     CopyUpAgain,
     /// A truncate leaves the limits of frozen layers as they are (LY7).

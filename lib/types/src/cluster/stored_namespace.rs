@@ -70,4 +70,9 @@ impl StoredNamespace {
         self.files()
             .fold(FIRST_ID, |newest, file| newest.max(file.id))
     }
+
+    /// Whether an image or a log can never be in a record again.
+    pub fn has_replaced(&self, id: InodeId) -> bool {
+        id < self.newest() && self.files().all(|file| file.id != id)
+    }
 }

@@ -28,7 +28,7 @@ use crate::{
     },
     rpc::{
         backup::{BeginBackupReply, ReadBackupReply, ReadBackupRequest},
-        callers::{ADMINS, CLIENTS, META, MOVERS, VIEWERS},
+        callers::{ADMINS, CLIENTS, META, MOVERS, STORAGE, VIEWERS},
         methods,
     },
 };
@@ -286,6 +286,8 @@ methods! { Meta:
     GetLayerCapability = 104, "meta.get_layer_capability", LayerCapabilityRequest => Option<Capability>, by CLIENTS;
     /// Whether a file, a snapshot or the trash has the layer with this id.
     IsLayerUsed = 105, "meta.is_layer_used", InodeRequest => bool, by ADMINS;
+    /// Which of up to 256 ids are those of files or layers that were removed for good (GW1).
+    FindGone = 129, "meta.find_gone", Vec<InodeId> => Vec<InodeId>, by STORAGE;
     /// Makes a directory a fileset if it is none, and changes its settings (protocol VO1). The text
     /// becomes its label.
     SetFileset = 106, "meta.set_fileset", At<(FilesetChange, String)> => FilesetInfo, by CLIENTS;

@@ -170,6 +170,9 @@ methods! { Mgmtd:
     PassOn = 59, "mgmtd.pass_on", PassOnRequest => Vec<u8>, by ALL;
     /// Makes all servers refuse these clients (protocol FA4).
     EvictClients = 60, "mgmtd.evict_clients", Vec<ClientId> => RemovePrincipalReply, by ADMINS;
+    /// Raises the counter by which an older copy of a store in FoundationDB is noticed, and returns
+    /// it. It is 0 if the namespace was never there (protocol FD6).
+    RaiseStoreCount = 61, "mgmtd.raise_store_count", StoreCount => u64, by META;
 }
 
 /// The methods that a follower passes on: those that mounts, metadata servers and movers need.
@@ -185,6 +188,7 @@ pub const PASSED_ON: &[u16] = &[
     TakeVersion::METHOD,
     RecordNamespace::METHOD,
     RecordStoredNamespace::METHOD,
+    RaiseStoreCount::METHOD,
     ClaimNode::METHOD,
     SendHeartbeat::METHOD,
     SendReport::METHOD,
@@ -212,6 +216,17 @@ pub struct RecordStoredNamespaceRequest {
     pub before: Option<crate::id::InodeId>,
     /// The new record. Files that the old one lacks must be newer than all of its files.
     pub files: crate::stored_namespace::StoredNamespace,
+    /// Without `before`: the counter of `RaiseStoreCount`, which only a move knows (protocol FD9).
+    pub store_count: u64,
+}
+
+/// See `RaiseStoreCount`. The default only asks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreCount {
+    /// What the store has committed.
+    pub count: u64,
+    /// For a move to FoundationDB: `StoredNamespace::newest` of the record that ends (FD9).
+    pub replaces: Option<crate::id::InodeId>,
 }
 
 /// The heartbeat of a node, sent every 500 ms (protocol M3).

@@ -66,6 +66,9 @@ methods! { Storage:
     /// To a target that has served last: a page of its table of channels, without that many entries
     /// at the start. An empty page is the last one (DU4).
     ListChannels = 22, "storage.list_channels", (FinishSyncRequest, u64) => Vec<ChannelDone>, by STORAGE;
+    /// Metadata server to a node: removes the chunks of removed files from chains whose head it
+    /// has, for about a second. Each has a result of its own, and can be repeated (GW2).
+    RemoveFiles = 23, "storage.remove_files", Vec<(Removal, ChainVersion)> => Vec<Result<Removed, Status>>, by META.and(ADMINS);
 }
 
 /// How far a layer is on a chain. The number is the version of its marker.
@@ -88,6 +91,29 @@ pub struct SealRequest {
     pub layers: Vec<InodeId>,
     /// What they become.
     pub marker: Marker,
+}
+
+/// The most parts of one `RemoveFiles`.
+pub const REMOVALS_MAX: usize = 4096;
+
+/// The chunks that one chain has of a file or layer which no record names any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// The chain.
+    pub chain: ChainId,
+    /// The file or layer.
+    pub inode: InodeId,
+    /// It is retired first, even if it was never sealed (protocol LY8).
+    pub is_layer: bool,
+}
+
+/// How far a `Removal` has come in one request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removed {
+    /// The number of chunks that were removed.
+    pub chunks: u64,
+    /// None is left.
+    pub is_done: bool,
 }
 
 /// The space of a disk. Unlike what the managers know, it includes the chunks of data sets.
@@ -238,6 +264,8 @@ pub struct ForwardRequest {
     pub tag: Option<UpdateTag>,
     /// For whose share of the disk it counts.
     pub sharer: Sharer,
+    /// The version of `ChunkId::HORIZON` that the sender has committed (GW1).
+    pub horizon: ChunkVersion,
 }
 
 /// The successor and all replicas behind it have committed the version, durably.

@@ -128,6 +128,8 @@ struct Eviction<'a> {
     regions: BTreeMap<InodeId, Region>,
     /// The directories that `mark_incomplete` has passed.
     marked: BTreeSet<InodeId>,
+    /// The name that was removed last, with its directory.
+    removed: Option<(InodeId, Vec<u8>)>,
 }
 
 /// Removes the oldest things of a cache until at most `kept_bytes` are left, those that are too
@@ -203,6 +205,7 @@ impl<'a> Eviction<'a> {
             is_reordered: false,
             regions: BTreeMap::new(),
             marked: BTreeSet::new(),
+            removed: None,
         }
     }
 
@@ -379,6 +382,7 @@ impl<'a> Eviction<'a> {
         }: Name<'_>,
     ) -> Result<(), MetaError> {
         store::dentry::clear_unsaved(self.txn, parent, name);
+        self.removed = Some((parent, name.to_vec()));
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
         unlink::drop_link(
             self.txn,
@@ -423,6 +427,18 @@ impl<'a> Eviction<'a> {
             name,
         }: Name<'_>,
     ) -> Result<bool, MetaError> {
+        // From the first name, the embedded store would step over all removed ones (protocol GW5).
+        if let Some((_, last)) = self
+            .removed
+            .as_ref()
+            .filter(|it| it.0 == directory && !self.txn.is_remote())
+            && !store::dentry::list(self.txn, directory, last, 1)
+                .await?
+                .0
+                .is_empty()
+        {
+            return Ok(false);
+        }
         // Without a conflict, because programs may be filling the directory.
         let (names, _more) = store::dentry::list(self.txn, directory, b"", 1).await?;
         if !names.is_empty() || !self.has_name(directory, Name::new(parent, name)).await? {
@@ -435,6 +451,7 @@ impl<'a> Eviction<'a> {
         }
         rmdir::remove_empty(self.txn, self.ctx, &inode).await?;
         store::dentry::clear_unsaved(self.txn, parent, name);
+        self.removed = Some((parent, name.to_vec()));
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
         store::subdirectories::count(self.txn, parent, -1);
         Ok(true)

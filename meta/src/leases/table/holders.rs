@@ -1,14 +1,14 @@
 //! The part of the table that says who may know what: grants, notices, and the end of leases.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
     time::Duration,
 };
 
 use common::{collect::CollectTree as _, env::Instant};
 use types::{
     id::ClientId,
-    lease::{Fact, TERM, Unit},
+    lease::{Fact, Unit},
     rpc::meta::Changer,
 };
 
@@ -19,8 +19,10 @@ use crate::leases::{recent::Ticket, writers::TermId};
 /// Otherwise clients that each create one file in a directory would all be told of each other's
 /// files.
 const NOTICES_MAX: u32 = 64;
-/// The most leases of all clients together: about 400 MB.
-const HELD_MAX: usize = 4_000_000;
+/// The most leases of all clients together. Above three quarters, the oldest ones end.
+pub(super) const HELD_MAX: usize = 4_000_000;
+/// The most leases that one call ends or drops (protocol GW8).
+pub(super) const STEP: usize = 2048;
 /// A client with more leases would take longer to give them up than to wait for the end of its
 /// term.
 const ENDED_MAX: usize = 4096;
@@ -32,6 +34,43 @@ pub(super) struct LeaseHolder {
     notified: u32,
     /// The notice that ended its lease. Once this is confirmed, it is no holder any more.
     ended_by: Option<u64>,
+    /// Its key in `Term::leases`.
+    order: u64,
+}
+
+/// A term that is over.
+#[derive(Debug)]
+pub(super) struct Ended {
+    /// On a shared store, if it has run out: until when removals of its files wait for the client
+    /// to ask another server (protocol LE5).
+    pub(super) missed_until: Option<Instant>,
+    pub(super) leases: BTreeMap<u64, Fact>,
+}
+
+type Holders = HashMap<Fact, BTreeMap<TermId, LeaseHolder>>;
+
+/// The latest `Ended::missed_until` of the holders of a lease on files.
+pub(super) fn missed(
+    holders: &Holders,
+    ended: &BTreeMap<TermId, Ended>,
+    lease: &Fact,
+) -> Option<Instant> {
+    let holders = holders
+        .get(lease)
+        .filter(|_| matches!(lease, Fact::Inodes(_)))?;
+    holders
+        .keys()
+        .filter_map(|id| ended.get(id)?.missed_until)
+        .max()
+}
+
+fn release(holders: &mut Holders, id: TermId, lease: Fact) {
+    if let Entry::Occupied(mut entry) = holders.entry(lease) {
+        entry.get_mut().remove(&id);
+        if entry.get().is_empty() {
+            entry.remove();
+        }
+    }
 }
 
 /// What a client may keep of a reply.
@@ -57,9 +96,10 @@ impl Table {
     ) -> Granted {
         let mut granted = Granted::default();
         let is_present = self.current.get(&client) == Some(&id) && self.has_term(client, now);
-        if !is_present || self.is_ending || self.is_full(now) {
+        if !is_present || self.is_ending || self.held >= self.held_max {
             return granted;
         }
+        self.drop_ended(facts.len(), now);
         for fact in facts {
             let unit = fact.unit();
             let is_busy = matches!(unit, Unit::Directory(it) if self.busy.is_busy(it, now));
@@ -90,25 +130,83 @@ impl Table {
         granted
     }
 
-    fn hold(&mut self, id: TermId, lease: Fact) {
-        let holders = self.holders.entry(lease).or_default();
-        if holders.insert(id, LeaseHolder::default()).is_none() {
-            self.terms.entry(id).and_modify(|term| term.held += 1);
-            self.held += 1;
+    pub(super) fn hold(&mut self, id: TermId, lease: Fact) {
+        let Some(term) = self.terms.get_mut(&id) else {
+            return;
+        };
+        self.granted += 1;
+        let holder = LeaseHolder {
+            order: self.granted,
+            ..LeaseHolder::default()
+        };
+        match self
+            .holders
+            .entry(lease.clone())
+            .or_default()
+            .insert(id, holder)
+        {
+            Some(before) => drop(term.leases.remove(&before.order)),
+            None => self.held += 1,
+        }
+        term.leases.insert(self.granted, lease);
+    }
+
+    /// Ends the oldest leases of a client that has more than its share of a nearly full table, and
+    /// removes those whose end it has confirmed.
+    pub(super) fn end_surplus(&mut self, id: TermId, now: Instant) {
+        let Some(term) = self
+            .terms
+            .get_mut(&id)
+            .filter(|it| it.has_confirmed(it.surplus.1))
+        else {
+            return;
+        };
+        // One that was granted again since has another key.
+        for lease in term
+            .surplus
+            .0
+            .drain(..)
+            .filter_map(|order| term.leases.remove(&order))
+        {
+            release(&mut self.holders, id, lease);
+            self.held -= 1;
+        }
+        let wanted = self.held_max / 4 * 3;
+        let count = term
+            .leases
+            .len()
+            .saturating_sub(wanted / self.current.len())
+            .min(self.held.saturating_sub(wanted))
+            .min(STEP);
+        for (order, lease) in Vec::from_iter(
+            term.leases
+                .iter()
+                .take(count)
+                .map(|(order, it)| (*order, it.clone())),
+        ) {
+            let holder = self
+                .holders
+                .get_mut(&lease)
+                .and_then(|it| it.get_mut(&id))
+                .expect("each lease of a term has its holder");
+            term.surplus.0.push(order);
+            term.surplus.1 = term.notify(lease, now);
+            holder.ended_by = Some(term.surplus.1);
         }
     }
 
-    fn is_full(&mut self, now: Instant) -> bool {
-        let is_full = self.held >= HELD_MAX;
-        if is_full && self.checked_shares + TERM <= now {
-            self.checked_shares = now;
-            // The clients that have more than their share begin anew.
-            let share = HELD_MAX / self.current.len() / 2;
-            for term in self.terms.values_mut() {
-                term.is_last |= term.held > share;
+    /// Removes up to `count` leases of terms that are over.
+    pub(super) fn drop_ended(&mut self, mut count: usize, now: Instant) {
+        self.ended.retain(|id, term| {
+            while count > 0
+                && term.missed_until.is_none_or(|it| it <= now)
+                && let Some((_, lease)) = term.leases.pop_first()
+            {
+                release(&mut self.holders, *id, lease);
+                count -= 1;
             }
-        }
-        is_full
+            !term.leases.is_empty()
+        });
     }
 
     /// Tells all clients besides the author that may know one of these facts. `is_foreign` says
@@ -155,7 +253,6 @@ impl Table {
             .iter()
             .filter_map(|fact| self.holders.get(&fact.lease()));
         self.earlier.is_over()
-            && !facts.iter().any(|it| self.missed.contains_key(&it.lease()))
             && holders
                 .flat_map(|holders| holders.keys())
                 .all(|id| Some(id) == own)
@@ -199,7 +296,7 @@ impl Table {
             }
             if let Some(number) = holder.ended_by {
                 if term.has_confirmed(number) {
-                    term.held -= 1;
+                    term.leases.remove(&holder.order);
                     self.held -= 1;
                     return false;
                 }
@@ -228,7 +325,8 @@ impl Table {
         ignores_holders: bool,
     ) -> Vec<Unit> {
         self.forget_ended(now);
-        let is_missed = |lease| self.missed.get(&lease).is_some_and(|end| *end > now);
+        let is_missed =
+            |lease| missed(&self.holders, &self.ended, &lease).is_some_and(|end| end > now);
         let holds = |(id, holder): (&TermId, &LeaseHolder)| {
             let term = self.terms.get(id).filter(|term| term.until > now);
             term.is_some_and(|term| {
@@ -257,7 +355,7 @@ impl Table {
                 if self
                     .terms
                     .get(id)
-                    .is_some_and(|term| term.held <= ENDED_MAX)
+                    .is_some_and(|term| term.leases.len() <= ENDED_MAX)
                 {
                     end_lease(&mut self.terms, *id, holder, &lease, now);
                 }
@@ -272,15 +370,16 @@ impl Table {
     /// The clients that may still have leases after `end_all_leases` has returned these notices.
     pub(in crate::leases) fn still_holding(
         &self,
-        mut notified: Notified,
+        notified: Notified,
         now: Instant,
     ) -> BTreeSet<ClientId> {
-        self.still_waits(&mut notified, now);
-        let silent = notified.iter().filter_map(|(id, _)| self.terms.get(id));
+        let silent = notified
+            .into_iter()
+            .filter_map(|(id, number)| self.awaited(id, number, now));
         let large = self
             .terms
             .values()
-            .filter(|term| term.until > now && term.held > ENDED_MAX);
+            .filter(|term| term.until > now && term.leases.len() > ENDED_MAX);
         silent.chain(large).map(|term| term.client).collect_tree()
     }
 }

@@ -224,32 +224,39 @@ async fn list(
 }
 
 /// Removes some names from a closed directory, and the directory itself when it is empty. Returns
-/// whether it is gone.
+/// the name `after` which the next call continues, or `None` when the directory is gone.
 pub async fn empty(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     directory: InodeId,
-) -> Result<bool, MetaError> {
+    after: Vec<u8>,
+) -> Result<Option<Vec<u8>>, MetaError> {
     let mode = ReadMode::Serializable;
     let Some(closed) = store::inode::load(txn, directory, mode).await? else {
-        return Ok(true);
+        return Ok(None);
     };
     if closed.nlink > 0 {
         // It has come back from the trash.
-        return Ok(true);
+        return Ok(None);
     }
     let count = txn.batch_size(NAMES);
-    let (names, _more) = store::dentry::list(txn, directory, b"", count).await?;
-    if names.is_empty() {
+    let (names, _more) = store::dentry::list(txn, directory, &after, count).await?;
+    // It may have been open in between, so the last look is at all of it.
+    if names.is_empty() && after.is_empty() {
         rmdir::remove_empty(txn, ctx, &closed).await?;
-        return Ok(true);
+        return Ok(None);
     }
     let closed = &closed;
-    batch::each(txn, ctx, &names, |txn, ctx, named| {
+    let removed = batch::each(txn, ctx, &names, |txn, ctx, named| {
         Box::pin(remove_name(txn, ctx, closed, named))
     })
     .await?;
-    Ok(false)
+    Ok(Some(
+        names[..removed.len()]
+            .last()
+            .map(|(name, _)| name.clone())
+            .unwrap_or_default(),
+    ))
 }
 
 async fn remove_name(

@@ -36,7 +36,9 @@ pub(in crate::store) const SNAPSHOTS: [u8; 4] = *b"SREF";
 pub(super) const REPLACED: Table<(u64, u64), Layout> = Table::new(*b"RPLC");
 
 /// One record of an inode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub struct ReferenceHolder {
     /// The inode.
     pub inode: InodeId,

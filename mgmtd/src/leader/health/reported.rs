@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use common::text;
 use types::{
+    chunk::MEMORY_PERCENT_MAX,
     node::{NodeKind, NodeStatus},
     release::RELEASE,
     report::QuotaUse,
@@ -33,6 +34,7 @@ impl Judge<'_> {
         self.restarts();
         self.panics();
         self.failing_work();
+        self.growth();
         self.threads();
         self.quotas();
         self.filesets();
@@ -248,6 +250,32 @@ impl Judge<'_> {
             let text = format!("background work of node {node} has failed for a minute: {work}");
             let remedy = "it is repeated, so remove the cause: see penstock admin check";
             self.add(Kind::WorkFailing, format!("node {node}"), text, remedy);
+        }
+    }
+
+    fn growth(&mut self) {
+        for (node, details) in self.facts.details.iter() {
+            let subject = format!("node {node}");
+            if let Some(percent @ 70..) = details.disks.iter().map(|it| it.memory_percent).max() {
+                let kind = if percent < MEMORY_PERCENT_MAX {
+                    Kind::MemoryLow
+                } else {
+                    Kind::MemoryFull
+                };
+                let text = format!(
+                    "node {node} uses {percent} % of its memory for records, and its disks count as full from {MEMORY_PERCENT_MAX} %"
+                );
+                let remedy = "remove small files, add nodes, or restart it with more `memory_bytes` or a lower `chunk_cache_percent`";
+                self.add(kind, subject.clone(), text, remedy);
+            }
+            if let Some(disk) = details.disks.iter().find(|it| it.is_scrub_late) {
+                let text = format!(
+                    "no scrub has read all of disk {} of node {node} for twice `scrub_days`",
+                    disk.disk
+                );
+                let remedy = "see its progress at /workers on the admin port of the node, and whether the disk is overloaded";
+                self.add(Kind::ScrubLate, subject, text, remedy);
+            }
         }
     }
 

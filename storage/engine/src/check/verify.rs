@@ -17,6 +17,7 @@ use crate::{
     engine::read::{Run, runs},
     group::{BLOCK_BYTES, block_count},
     meta_store::MetaStore,
+    state::State,
     stored::{ChunkKey, checksums_from},
 };
 
@@ -43,15 +44,20 @@ pub(super) struct Verified {
 ///
 /// # Errors
 /// `Stopped`.
-pub(super) async fn verify(
-    context: &Context,
-    chunks: Vec<(ChunkKey, Record)>,
-) -> Result<Verified, CheckError> {
-    let length = |version: &Arc<Version>| u64::from(version.head.length);
-    let total = chunks
-        .iter()
-        .flat_map(|(_, record)| record.versions().map(length))
+pub(super) async fn verify(context: &Context, mut state: State) -> Result<Verified, CheckError> {
+    let all = state
+        .all_after(None)
+        .map(|(key, entry)| state.meta(key.target, entry));
+    let total = all
+        .map(|it| u64::from(it.length) + it.pending.map_or(0, |it| u64::from(it.length)))
         .sum();
+    // What was replayed from the log is not in the record store.
+    let (_replayed, mut last) = (state.pin(), None);
+    state.cache_bytes_max = 0;
+    let chunks = std::iter::from_fn(|| {
+        let key = *last.insert(state.after(last)?);
+        Some((key, state.record(key)?.clone()))
+    });
     context.progress.total_bytes.store(total, Ordering::Relaxed);
     let work = stream::iter(chunks).map(|(key, record)| verify_chunk(context, key, record));
     let mut work = work.buffered(CONCURRENCY);

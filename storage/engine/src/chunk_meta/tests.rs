@@ -9,7 +9,7 @@ use crate::{
     stored::checksums_to,
 };
 
-fn position(class: u8, number: u32, slot: u8) -> StoredPosition {
+fn position(class: u8, number: u32, slot: u32) -> StoredPosition {
     let class = SizeClass::from_index(class).unwrap();
     StoredPosition::of(Position {
         group: GroupId { class, number },
@@ -72,7 +72,7 @@ fn the_bytes_of_a_record() {
         0x81, 0x84, 0x8c, 0x20,          // checksum 0x04030201
         1, 5, 2, 0xac, 0x02,             // tag: client 5, channel 2, seq 300
         1,                               // seconds
-        1, 1, 0x82, 0x01, 255,           // position: class 1, group 130, slot 255
+        1, 1, 0x82, 0x01, 255, 1,        // position: class 1, group 130, slot 255
         1, 2, 9, 0xc8, 0x01,             // one block in the log: block 2, segment 9, at 200
         1,                               // pending: some
         8, 3, 0, 0, 0, 0, 1, 0, 0,       // version .. no tag, seconds, no position, nothing in the log

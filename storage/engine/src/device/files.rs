@@ -24,6 +24,7 @@ use common::{descriptors, env::pause_thread, private, sync::Mutex};
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
+    process::{Resource, getrlimit},
 };
 
 use super::FileId;
@@ -32,8 +33,11 @@ use crate::group::{GroupId, SizeClass};
 const GROUP_EXTENSION: &str = ".dat";
 const LOG_EXTENSION: &str = ".log";
 
-/// The maximum number of open files. The usual limit for a process is at least 1024.
-const OPEN_FILES_MAX: usize = 400;
+/// So many files of a disk can always be open. The usual limit for a process is at least 1024. More
+/// stay open while those of all disks take less than half of the limit.
+const OPEN_FILES_MIN: usize = 400;
+/// A removed file is made shorter in such steps, so that the file system does other work between.
+const SHRINK_BYTES: u64 = 16 << 20;
 
 /// How long to wait when the process has no free file descriptor.
 const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(10);
@@ -46,6 +50,8 @@ pub(crate) struct Files {
     log: PathBuf,
     direct: bool,
     open: Mutex<OpenFiles>,
+    /// The limit for the files of all disks.
+    open_max: u64,
 }
 
 /// A file that stays open while it is in the table or in use.
@@ -57,8 +63,18 @@ pub(crate) struct OpenFile {
 
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
 
+/// The open files of all disks.
+static OPEN: AtomicU64 = AtomicU64::new(0);
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        OPEN.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl OpenFile {
     pub(crate) fn new(file: File) -> Self {
+        OPEN.fetch_add(1, Ordering::Relaxed);
         Self {
             file,
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
@@ -115,6 +131,7 @@ impl Files {
             log,
             direct,
             open: Mutex::default(),
+            open_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2,
         })
     }
 
@@ -126,6 +143,7 @@ impl Files {
             log: dir.join("log"),
             direct: true,
             open: Mutex::default(),
+            open_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2,
         };
         // Use the first file to find out whether the file system supports O_DIRECT. A test file
         // would change the directory.
@@ -229,8 +247,20 @@ impl Files {
     pub(crate) fn remove(&self, id: FileId) -> io::Result<()> {
         self.check_writable()?;
         self.check_home()?;
+        let file = self.get(id)?;
         self.open.lock().by_id.remove(&id);
-        fs::remove_file(self.path(id))
+        fs::remove_file(self.path(id))?;
+        // Otherwise the last user would free all blocks at once, perhaps on the runtime.
+        // A copy of the disk may share the file through a hard link.
+        let found = file.metadata()?;
+        let steps = if found.nlink() == 0 {
+            found.len().div_ceil(SHRINK_BYTES)
+        } else {
+            0
+        };
+        (0..steps)
+            .rev()
+            .try_for_each(|step| file.set_len(step * SHRINK_BYTES))
     }
 
     pub(crate) fn available_bytes(&self) -> io::Result<u64> {
@@ -248,6 +278,7 @@ impl Files {
             return Ok(file);
         }
         let path = self.path(id);
+        crate::metrics::opened_file();
         let file = self.open_file(|| self.options().open(&path))?;
         self.check_home()?;
         let file = Arc::new(OpenFile::new(file));
@@ -292,7 +323,7 @@ impl Files {
 
     fn remember(&self, id: FileId, file: Arc<OpenFile>) {
         let mut open = self.open.lock();
-        if open.by_id.len() >= OPEN_FILES_MAX {
+        if open.by_id.len() >= OPEN_FILES_MIN && OPEN.load(Ordering::Relaxed) > self.open_max {
             open.forget_oldest();
         }
         open.clock += 1;
@@ -378,15 +409,21 @@ mod tests {
     #[test]
     fn open_files_are_bounded_and_reopened() {
         let dir = tempfile::tempdir().unwrap();
-        let files = Files::open(dir.path()).unwrap();
+        let mut files = Files::open(dir.path()).unwrap();
+        files.open_max = 0;
         for number in 0..450 {
             files.create(group(number)).unwrap();
         }
-        assert_eq!(files.open.lock().by_id.len(), OPEN_FILES_MAX);
+        assert_eq!(files.open.lock().by_id.len(), OPEN_FILES_MIN);
         assert!(files.get_open(group(0)).is_none());
         assert!(files.get(group(0)).is_ok());
         assert!(files.get_open(group(0)).is_some());
         assert_eq!(files.list().unwrap().len(), 450);
+        files.open_max = u64::MAX;
+        for number in 0..450 {
+            files.get(group(number)).unwrap();
+        }
+        assert_eq!(files.open.lock().by_id.len(), 450);
     }
 
     #[test]
@@ -434,10 +471,10 @@ mod tests {
         let files = Files::open(dir.path()).unwrap();
         files.create(group(3)).unwrap();
         files.create(FileId::Log(7)).unwrap();
-        fs::write(dir.path().join("groups/64k/notes.txt"), "x").unwrap();
-        fs::write(dir.path().join("groups/64k/3.dat"), "x").unwrap();
-        fs::write(dir.path().join("groups/64k/000000003.dat"), "x").unwrap();
-        fs::write(dir.path().join("groups/64k/4294967295.dat"), "x").unwrap();
+        fs::write(dir.path().join("groups/4k/notes.txt"), "x").unwrap();
+        fs::write(dir.path().join("groups/4k/3.dat"), "x").unwrap();
+        fs::write(dir.path().join("groups/4k/000000003.dat"), "x").unwrap();
+        fs::write(dir.path().join("groups/4k/4294967295.dat"), "x").unwrap();
         fs::write(dir.path().join("log/4294967295.log"), "x").unwrap();
         fs::write(dir.path().join("log/00000003.dat"), "x").unwrap();
         assert_eq!(files.list().unwrap(), [(group(3), 0), (FileId::Log(7), 0)]);

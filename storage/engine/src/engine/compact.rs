@@ -8,7 +8,7 @@
 //! durable (E5). So after a crash, records always refer to existing bytes. An update that began
 //! with the old slot detects the change when it wants to become pending, and starts again.
 //!
-//! One pass over all records empties several groups. It proceeds in steps, and more urgent
+//! One pass over all records empties all such groups. It proceeds in steps, and more urgent
 //! background work runs in between. Chunks that cannot be moved are skipped. After a pass its
 //! groups are not tried again for a while, so that a group that cannot be emptied is not tried all
 //! the time.
@@ -37,8 +37,7 @@ use crate::{
 const SLOT_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of records that are examined before the lock is released.
 const RECORDS_MAX: usize = 4096;
-/// The maximum number of groups that are emptied in one pass.
-const GROUPS_MAX: usize = 16;
+
 /// How long the groups of a pass are not tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -128,6 +127,7 @@ impl Inner {
         let now = self.env.now();
         let mut progress = self.compaction.0.lock();
         if let Some(mut pass) = progress.pass.take() {
+            let worth = BTreeSet::from_iter(worth);
             pass.to_empty.retain(|group| worth.contains(group));
             return Some(pass);
         }
@@ -135,7 +135,6 @@ impl Inner {
         let groups = worth.into_iter();
         let groups: Vec<GroupId> = groups
             .filter(|group| !progress.paused.contains_key(group))
-            .take(GROUPS_MAX)
             .collect();
         (!groups.is_empty()).then(|| Pass {
             to_empty: groups.iter().copied().collect(),
@@ -149,21 +148,25 @@ impl Inner {
         if pass.to_empty.is_empty() {
             return Next::End;
         }
-        let state = self.state.lock();
-        let mut examined = 0;
-        for (key, record) in state.all_after(pass.after).take(RECORDS_MAX) {
-            examined += 1;
-            pass.after = Some(key);
-            let committed = record.committed.as_ref();
-            if record.pending.is_none()
-                && let Some(version) = committed
-                && let Some(slot) = version.slot()
-                && pass.to_empty.contains(&slot.position().group)
-            {
-                return Next::Movable(key, version.clone());
-            }
-        }
-        if examined < RECORDS_MAX {
+        let (mut state, mut examined) = (self.state.lock(), 0);
+        let found = state
+            .all_after(pass.after)
+            .take(RECORDS_MAX)
+            .find_map(|(key, entry)| {
+                examined += 1;
+                pass.after = Some(key);
+                state
+                    .positions(key, entry)
+                    .any(|it| pass.to_empty.contains(&it.group))
+                    .then_some(key)
+            });
+        if let Some(key) = found {
+            let version = state
+                .record(key)
+                .filter(|it| it.pending.is_none())
+                .and_then(|it| it.committed.clone());
+            version.map_or(Next::Continue, |version| Next::Movable(key, version))
+        } else if examined < RECORDS_MAX {
             Next::End
         } else {
             Next::Continue
@@ -220,8 +223,8 @@ impl Inner {
     /// Moves one chunk to another slot, independent of its group.
     pub(crate) async fn relocate(&self, key: ChunkKey) -> Result<bool, EngineError> {
         let version = {
-            let state = self.state.lock();
-            let record = state.target(key.target)?.chunks.get(&key.chunk);
+            let mut state = self.state.lock();
+            let record = state.find(key)?;
             record.and_then(|record| record.committed.clone())
         };
         let Some(version) = version else {

@@ -120,7 +120,7 @@ impl Inner {
         };
         let keys = live_keys(segments);
         let state = self.state.lock();
-        let mut records = keys.into_iter().filter_map(|key| state.record(key));
+        let mut records = keys.into_iter().filter_map(|key| state.in_use(key));
         records.any(|record| {
             let committed = record.committed.as_ref();
             let Some(content) = committed.and_then(|version| version.content.as_ref()) else {
@@ -195,7 +195,7 @@ impl Inner {
         let chosen: Vec<(ChunkKey, Arc<Version>)> = {
             let state = self.state.lock();
             keys.into_iter()
-                .filter_map(|key| Some((key, state.record(key)?.committed.clone()?)))
+                .filter_map(|key| Some((key, state.in_use(key)?.committed.clone()?)))
                 .collect()
         };
         self.committer.flush().wait(&self.health).await?;
@@ -203,7 +203,7 @@ impl Inner {
             let state = self.state.lock();
             let alone = chosen
                 .into_iter()
-                .filter(|(key, version)| is_only_user(state.record(*key), version));
+                .filter(|(key, version)| is_only_user(state.in_use(*key), version));
             alone
                 .filter_map(|(key, version)| Candidate::of(key, version, windows))
                 .collect()
@@ -294,7 +294,7 @@ impl Inner {
         };
         let key = candidate.key;
         let mut state = self.state.lock();
-        let Some(record) = state.record(key).cloned() else {
+        let Some(record) = state.in_use(key).cloned() else {
             return;
         };
         let committed = record.committed.as_ref();
@@ -366,7 +366,7 @@ impl Inner {
         let key = data.key;
         let state = self.state.lock();
         // Include the record in the next checkpoint, so that it is stored with the new location.
-        let record = state.record(key).cloned();
+        let record = state.in_use(key).cloned();
         let entry = Entry {
             encoded: entry.encode(),
             payload: Some((data, bytes)),

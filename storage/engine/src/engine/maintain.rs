@@ -176,6 +176,9 @@ impl Inner {
             self.checkpointer.run(&self.log).await?;
         }
         self.fold_oldest(pass, stopping).await?;
+        while self.state.lock().trim(1024) {
+            tokio::task::yield_now().await;
+        }
         // Folding does not interrupt compaction, because it may be needed all the time.
         let interrupted = || {
             stopping.load(Ordering::Relaxed)
@@ -186,7 +189,7 @@ impl Inner {
             // There may be more to compact. Check for more urgent work first.
             self.wake.notify_one();
         }
-        self.slots.remove_empty_groups().await;
+        self.slots.remove_empty_groups(Some(self.env.now())).await;
         Ok(())
     }
 
@@ -219,7 +222,7 @@ impl Inner {
             drop(segments);
             self.checkpointer.run(&self.log).await?;
             self.grow_log().await?;
-            self.slots.remove_empty_groups().await;
+            self.slots.remove_empty_groups(Some(self.env.now())).await;
             // Do not measure progress by how full the log is: new updates fill the freed space.
             pass.progress |=
                 folded.blocks > 0 || tried.iter().any(|segment| segment.strong_count() == 0);

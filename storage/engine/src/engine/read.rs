@@ -8,7 +8,10 @@
 
 mod batch;
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, LazyLock},
+};
 
 use common::{
     buf::{RegisteredBuf, SharedBuf},
@@ -17,7 +20,6 @@ use common::{
 use futures::future::try_join_all;
 use types::{checksum::Checksum, chunk::ChunkId};
 
-pub use self::batch::{BatchRead, PlannedRead, Verify};
 use super::{ChunkKey, Engine, Inner, ReadOut, ReadVersion};
 use crate::{
     blocks::checksums::append_block,
@@ -25,10 +27,13 @@ use crate::{
     chunk_meta::{Detail, Version},
     device::FileId,
     error::EngineError,
-    group::{BLOCK_BYTES, block_count},
+    group::{BLOCK_BYTES, block_count, round_up},
     log::{Location, Segment},
+    metrics,
     slots::Slot,
 };
+
+pub use self::batch::{BatchRead, PlannedRead, Verify};
 
 /// The checksums of a version may be evicted from memory. If the store has newer ones by then,
 /// another task has replaced the version, and the read is retried with the new version. This many
@@ -51,7 +56,10 @@ impl Engine {
     ) -> Result<ReadOut, EngineError> {
         let _step = trace::step("disk", Subject::None);
         self.inner.health.check()?;
-        let (version, source) = self.inner.source_to_read(key, version).await?;
+        let (version, source) = self
+            .inner
+            .source_to_read(key, version, offset..offset.saturating_add(length))
+            .await?;
         let head = version.head;
         let end = offset.saturating_add(length).min(head.length);
         let out = |data, checksum| ReadOut {
@@ -73,7 +81,13 @@ impl Engine {
             .inner
             .buffers
             .allocate(((blocks.end - blocks.start) * BLOCK_BYTES) as usize);
-        let buf = self.inner.read_blocks(&source, blocks, buf).await?;
+        let buf = match self.inner.read_blocks(&source, blocks, buf).await {
+            // Only the checksums of the blocks say which one is damaged.
+            Err(error @ EngineError::ChunkCorrupt { .. }) if source.detail.sums.is_empty() => {
+                return Err(Box::pin(self.scrub_chunk(key)).await?.unwrap_or(error));
+            }
+            read => read?,
+        };
         let range = (offset - first_byte) as usize..(end - first_byte) as usize;
         let checksum = checksum_of_range(&source, offset..end, &buf[range.clone()]);
         Ok(out(buf.freeze().slice(range), checksum))
@@ -89,6 +103,26 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    /// The source for a range, if that needs nothing from the record store. A whole chunk
+    /// is compared with the checksum in its record (protocol GW3).
+    fn at_hand(chunk: ChunkId, version: Arc<Version>, range: &Range<u32>) -> Option<Self> {
+        static NO_SUMS: LazyLock<Arc<Detail>> = LazyLock::new(|| Arc::new(Detail::in_slot([])));
+        let is_whole = range.start == 0 && range.end >= version.head.length;
+        let detail = match version.content.as_ref()?.detail.load_full() {
+            Some(detail) => detail,
+            None if is_whole => NO_SUMS.clone(),
+            None if version.head.length <= BLOCK_BYTES => {
+                Arc::new(Detail::in_slot([version.head.checksum]))
+            }
+            None => return None,
+        };
+        Some(Self {
+            chunk,
+            version,
+            detail,
+        })
+    }
+
     pub(crate) fn slot(&self) -> &Arc<Slot> {
         let content = self.version.content.as_ref();
         &content.expect("a source has content").slot
@@ -101,10 +135,16 @@ impl Source {
 
     /// Compares whole blocks with their checksums, starting with block `first`.
     fn verify(&self, first: u32, blocks: &[u8]) -> Result<(), EngineError> {
-        for (block, stored) in (first..).zip(blocks.chunks(BLOCK_BYTES as usize)) {
-            let block_length = (self.length() - block * BLOCK_BYTES).min(BLOCK_BYTES) as usize;
-            let expected = self.detail.sums.get(block as usize);
-            if expected != Some(&Checksum::of(&stored[..block_length])) {
+        let (sums, size) = match &*self.detail.sums {
+            [] => (
+                std::slice::from_ref(&self.version.head.checksum),
+                round_up(self.length()),
+            ),
+            sums => (sums, BLOCK_BYTES),
+        };
+        for (block, stored) in (first..).zip(blocks.chunks(size as usize)) {
+            let block_length = (self.length() - block * size).min(size) as usize;
+            if sums.get(block as usize) != Some(&Checksum::of(&stored[..block_length])) {
                 let (chunk, position) = (self.chunk, self.slot().position());
                 tracing::error!(%chunk, block, %position, "stored bytes do not match their checksum");
                 return Err(EngineError::ChunkCorrupt { chunk, block });
@@ -150,11 +190,15 @@ impl Inner {
         &self,
         key: ChunkKey,
         which: ReadVersion,
+        range: Range<u32>,
     ) -> Result<(Arc<Version>, Option<Source>), EngineError> {
         for _ in 0..LOOKUPS_MAX {
             let version = self.version_to_read(key, which)?;
             if version.content.is_none() {
                 return Ok((version, None));
+            }
+            if let Some(source) = Source::at_hand(key.chunk, version.clone(), &range) {
+                return Ok((version, Some(source)));
             }
             if let Some(source) = self.source(key, &version).await? {
                 return Ok((version, Some(source)));
@@ -175,8 +219,8 @@ impl Inner {
         key: ChunkKey,
         version: ReadVersion,
     ) -> Result<Arc<Version>, EngineError> {
-        let state = self.state.lock();
-        let record = state.target(key.target)?.chunks.get(&key.chunk);
+        let mut state = self.state.lock();
+        let record = state.find(key)?;
         let version = record.and_then(|record| match version {
             ReadVersion::Committed => record.committed.as_ref(),
             ReadVersion::Pending => record.pending.as_ref().or(record.committed.as_ref()),
@@ -215,6 +259,7 @@ impl Inner {
         let Some(content) = &version.content else {
             return Ok(None);
         };
+        metrics::loaded_checksums();
         let store = self.store.clone();
         let load = self
             .env
@@ -238,7 +283,7 @@ impl Inner {
             return Err(self.checksums_missing(key));
         }
         content.detail.store(Some(detail.clone()));
-        self.checkpointer.sums().note(version);
+
         Ok(Some(detail))
     }
 
@@ -333,6 +378,9 @@ pub(crate) fn runs(detail: &Detail, blocks: Range<u32>) -> Vec<(Run, u32, u32)> 
 /// The checksum of a range of the content. Combines the known checksums of whole blocks. It needs
 /// `bytes` only for partial blocks, which must have been verified.
 fn checksum_of_range(source: &Source, range: Range<u32>, bytes: &[u8]) -> Checksum {
+    if range == (0..source.length()) {
+        return source.version.head.checksum;
+    }
     let mut checksum = Checksum::default();
     let mut at = range.start;
     while at < range.end {

@@ -68,25 +68,30 @@ impl Engine {
         let mut cursor = after;
         for _ in 0..RECORDS_MAX {
             self.inner.health.check()?;
-            let Some((key, version)) = self.inner.committed_after(cursor) else {
+            let Some((key, version, was_at_rest)) = self.inner.committed_after(cursor) else {
                 scrubbed.next = None;
                 return Ok(scrubbed);
             };
             cursor = Some(key);
             scrubbed.next = cursor;
-            let content = version
-                .as_ref()
-                .and_then(|version| version.content.as_ref());
-            let (Some(version), Some(content)) = (&version, content) else {
-                continue;
-            };
-            scrubbed.chunks += 1;
-            scrubbed.bytes += u64::from(version.head.length);
-            scrubbed.slot_bytes += u64::from(content.slot.bytes());
-            if let Some(error) = self.inner.verify(key, version).await? {
-                scrubbed.damages.push(ScrubDamage { key, error });
+            if let Some(version) = &version
+                && let Some(content) = &version.content
+            {
+                scrubbed.chunks += 1;
+                scrubbed.bytes += u64::from(version.head.length);
+                scrubbed.slot_bytes += u64::from(content.slot.bytes());
+                if let Some(error) = self.inner.verify(key, version).await? {
+                    scrubbed.damages.push(ScrubDamage { key, error });
+                }
             }
-            if scrubbed.slot_bytes >= budget.slot_bytes || scrubbed.chunks >= budget.chunks {
+            drop(version);
+            if was_at_rest {
+                // Otherwise a scrub would fill the cache.
+                self.inner.state.lock().rest(key);
+            }
+            let is_spent =
+                scrubbed.slot_bytes >= budget.slot_bytes || scrubbed.chunks >= budget.chunks;
+            if is_spent && scrubbed.chunks > 0 {
                 break;
             }
         }
@@ -108,15 +113,19 @@ impl Engine {
 }
 
 impl Inner {
-    /// The first chunk after `after` in the order of keys, with its committed version.
-    fn committed_after(&self, after: Option<ChunkKey>) -> Option<(ChunkKey, Option<Arc<Version>>)> {
-        let state = self.state.lock();
-        let (key, record) = state.after(after)?;
-        Some((key, record.committed.clone()))
+    /// The first chunk after `after` with its committed version, and whether it was at rest.
+    fn committed_after(
+        &self,
+        after: Option<ChunkKey>,
+    ) -> Option<(ChunkKey, Option<Arc<Version>>, bool)> {
+        let mut state = self.state.lock();
+        let key = state.after(after)?;
+        let was_at_rest = state.in_use(key).is_none();
+        Some((key, state.record(key)?.committed.clone(), was_at_rest))
     }
 
     fn committed_of(&self, key: ChunkKey) -> Option<Arc<Version>> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         state.record(key)?.committed.clone()
     }
 

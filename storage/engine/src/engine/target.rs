@@ -2,7 +2,7 @@
 
 use types::{
     chunk::ChunkId,
-    id::{ChainId, InodeId, TargetId},
+    id::{ChainId, TargetId},
 };
 
 use super::{ChunkKey, Engine, NewRecord};
@@ -11,7 +11,7 @@ use crate::{
     committer::{Entry, Urgency},
     error::EngineError,
     log::entry::LogEntry,
-    state::TargetState,
+    state::{FIRST, LAST, TargetState},
 };
 
 /// The number of chunks that are removed at a time.
@@ -33,8 +33,10 @@ impl Engine {
     /// not on this disk.
     pub fn chunk_count(&self, target: TargetId) -> u64 {
         let state = self.inner.state.lock();
-        let chunks = state.targets.get(&target).map(|target| target.chunks.len());
-        chunks.map_or(0, |count| count as u64)
+        state
+            .targets
+            .get(&target)
+            .map_or(0, |target| target.chunks.count())
     }
 
     /// Creates a target, durably. Succeeds when it already exists for the same chain.
@@ -90,16 +92,13 @@ impl Engine {
 
     /// Removes some chunks. Returns false when there were none left.
     fn remove_page(&self, target: TargetId) -> bool {
-        let first = ChunkId {
-            inode: InodeId(0),
-            index: 0,
-        };
         let mut state = self.inner.state.lock();
         let page: Vec<ChunkId> = match state.targets.get(&target) {
             Some(target) => target
-                .from(first)
+                .chunks
+                .between(FIRST, LAST)
                 .take(REMOVAL_PAGE)
-                .map(|(chunk, _)| chunk),
+                .map(|it| it.id()),
             None => return false,
         }
         .collect();

@@ -22,17 +22,18 @@ use common::{
     trace::{self, Subject},
 };
 use types::{
-    chunk::ChunkMeta,
+    chunk::{ChunkId, ChunkMeta},
+    id::{InodeId, TargetId},
+    rpc::storage::Change,
     stored_namespace::is_log,
     version::{ChainVersion, ChunkVersion},
 };
 
-pub(super) use self::{content::BUILD_BLOCKS_MAX, last_blocks::LastBlocks};
 use self::{
     content::{Base, Written},
     shape::Shape,
 };
-use super::{ChunkKey, Engine, Inner, NewRecord, UpdateRequest, Updated};
+use super::{ChunkKey, Engine, Inner, MEMORY_PERCENT_MAX, NewRecord, UpdateRequest, Updated};
 use crate::{
     blocks::{Blocks, checksums::Hashed},
     channels::StoredDone,
@@ -42,6 +43,8 @@ use crate::{
     log::{LogData, entry::LogEntry},
     stored::StoredHead,
 };
+
+pub(super) use self::{content::BUILD_BLOCKS_MAX, last_blocks::LastBlocks};
 
 const PANICKED: &str = "an update of a chunk panicked";
 
@@ -123,7 +126,7 @@ impl Engine {
         self.inner.health.check()?;
         self.inner.committer.wait_for_space().await?;
         let mut state = self.inner.state.lock();
-        let record = state.target(key.target)?.chunks.get(&key.chunk).cloned();
+        let record = state.find(key)?.cloned();
         let record = record.unwrap_or_default();
         match (&record.committed, &record.pending) {
             (_, Some(pending)) if pending.head.version == update_version => {
@@ -168,7 +171,7 @@ impl Engine {
         self.inner.health.check()?;
         let durability = {
             let mut state = self.inner.state.lock();
-            match state.target(key.target)?.chunks.get(&key.chunk) {
+            match state.find(key)? {
                 Some(record) if record.pending.is_some() => {
                     let committed = record.committed.clone();
                     let record = committed.map(|committed| Record {
@@ -194,13 +197,50 @@ impl Engine {
         self.inner.health.check()?;
         let durability = {
             let mut state = self.inner.state.lock();
-            if !state.target(key.target)?.chunks.contains_key(&key.chunk) {
+            if state.find(key)?.is_none() {
                 return Ok(());
             }
             self.inner
                 .install(&mut state, key, NewRecord::dropped(key), Urgency::Awaited)
         };
         durability.wait(&self.inner.health).await
+    }
+
+    /// Drops the records of the removed chunks of a file, without a sync. Returns these chunks.
+    ///
+    /// # Errors
+    /// `UnknownTarget`, `Failed`.
+    pub async fn drop_removed(
+        &self,
+        target: TargetId,
+        inode: InodeId,
+    ) -> Result<Vec<ChunkId>, EngineError> {
+        const PAGE: usize = 256;
+        let (mut dropped, mut next) = (Vec::new(), Some(0));
+        while let Some(index) = next {
+            self.inner.committer.wait_for_space().await?;
+            let page = self.list_of_file(target, ChunkId { inode, index }, PAGE)?;
+            next = page
+                .get(PAGE - 1)
+                .and_then(|last| last.id.index.checked_add(1));
+            let mut state = self.inner.state.lock();
+            for key in page.iter().map(|it| ChunkKey {
+                target,
+                chunk: it.id,
+            }) {
+                let newest = state.find(key)?.and_then(|record| record.versions().last());
+                if newest.is_some_and(|it| !it.head.exists()) {
+                    drop(self.inner.install(
+                        &mut state,
+                        key,
+                        NewRecord::dropped(key),
+                        Urgency::Later,
+                    ));
+                    dropped.push(key.chunk);
+                }
+            }
+        }
+        Ok(dropped)
     }
 }
 
@@ -229,6 +269,16 @@ impl Inner {
     ) -> Result<Option<Updated>, EngineError> {
         let base = self.committed(request.key)?;
         let mut shape = Shape::of(base.as_ref().map(|base| &base.head), request)?;
+        // A resync must be able to copy what a node of the same size has.
+        let is_urgent = matches!(request.change, Change::Replace { .. })
+            || types::stored_namespace::owns(request.key.chunk.inode);
+        if base.is_none()
+            && shape.exists
+            && !request.key.chunk.is_needed_to_remove()
+            && self.memory_percent() >= if is_urgent { 100 } else { MEMORY_PERCENT_MAX }
+        {
+            return Err(EngineError::NoMemory);
+        }
         let payload = request.payload.as_ref().map(|payload| payload.len());
         shape.hashed = hashed
             .filter(|hashed| payload == Some(hashed.len()))
@@ -265,8 +315,8 @@ impl Inner {
     }
 
     fn committed(&self, key: ChunkKey) -> Result<Option<Arc<Version>>, EngineError> {
-        let state = self.state.lock();
-        let record = state.target(key.target)?.chunks.get(&key.chunk);
+        let mut state = self.state.lock();
+        let record = state.find(key)?;
         Ok(record.and_then(|record| record.committed.clone()))
     }
 
@@ -286,7 +336,7 @@ impl Inner {
                 None => {
                     let current = self.committed(request.key)?;
                     let moved = current.is_some_and(|current| {
-                        current.head == version.head && !Arc::ptr_eq(&current, version)
+                        current.head.is_same(version.head) && !Arc::ptr_eq(&current, version)
                     });
                     let mismatch = || mismatch(request.key, request.update_version, None);
                     return if moved { Ok(None) } else { Err(mismatch()) };
@@ -340,7 +390,7 @@ impl Inner {
             content: written.content,
         });
         let mut state = self.state.lock();
-        let current = state.target(key.target)?.chunks.get(&key.chunk);
+        let current = state.find(key)?;
         let committed = current.and_then(|record| record.committed.clone());
         match Applies::of(committed.as_deref(), base.map(|base| &**base)) {
             Applies::Yes => {
@@ -418,7 +468,7 @@ impl Applies {
         match (committed, base) {
             (None, None) => Self::Yes,
             (Some(committed), Some(base)) if committed.is_same(base) => Self::Yes,
-            (Some(committed), Some(base)) if committed.head == base.head => Self::Moved,
+            (Some(committed), Some(base)) if committed.head.is_same(base.head) => Self::Moved,
             _ => Self::No,
         }
     }
@@ -550,7 +600,7 @@ mod tests {
         let durability = published.unwrap().unwrap();
         durability.wait(&inner.health).await.unwrap();
         let state = inner.state.lock();
-        let pending = state.record(key).unwrap().pending.as_ref().unwrap();
+        let pending = state.in_use(key).unwrap().pending.as_ref().unwrap();
         let detail = pending.content.as_ref().unwrap().detail.load_full();
         let blocks: Vec<u32> = detail
             .unwrap()

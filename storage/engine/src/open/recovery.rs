@@ -13,10 +13,9 @@ use std::{
     sync::Arc,
 };
 
-use types::{chunk::ChunkId, id::TargetId};
+use types::id::TargetId;
 
 use self::replayed::{PlainRecord, PlainVersion};
-pub(crate) use self::replayed::{Replayed, apply};
 use crate::{
     blocks::Blocks,
     channels::ChannelTable,
@@ -25,13 +24,15 @@ use crate::{
         TARGET_PREFIX, Version, decode_record, decode_target,
     },
     error::OpenError,
-    group::{Position, SizeClass, block_count, round_up},
+    group::{Position, block_count, round_up},
     log::{LogData, Segment, entry::LogRef},
     meta_store::MetaStore,
     slots::{Slot, SlotPool},
     state::{State, TargetState},
     stored::{ChunkKey, StoredHead, StoredPosition},
 };
+
+pub(crate) use self::replayed::{Replayed, apply};
 
 /// The maximum number of contradictions that an error lists. It also contains their total number.
 const PROBLEMS_SHOWN: usize = 16;
@@ -110,8 +111,8 @@ pub(crate) fn rebuild(
         moves_followed: 0,
         data: BTreeMap::new(),
         segments,
-        state: State::default(),
-        chunks: BTreeMap::new(),
+        state: State::new(slots),
+        taken: 0,
         problems: replayed.problems,
     };
     store.scan(TARGET_PREFIX, &mut |key, value| {
@@ -174,9 +175,8 @@ struct Rebuild<'a> {
     data: BTreeMap<LogRef, Arc<LogData>>,
     segments: BTreeMap<u64, Arc<Segment>>,
     state: State,
-    /// The chunks of each target, mostly in order. Building a map from such a list gives a compact
-    /// tree.
-    chunks: BTreeMap<TargetId, Vec<(ChunkId, Record)>>,
+    /// The number of slots that its records refer to.
+    taken: u64,
     problems: Problems,
 }
 
@@ -235,6 +235,7 @@ impl Rebuild<'_> {
             Err(error) => Err(error.to_string()),
         };
         self.insert(key, record);
+        self.state.rest(key);
         None
     }
 
@@ -261,29 +262,19 @@ impl Rebuild<'_> {
     fn insert(&mut self, key: ChunkKey, record: Result<Record, String>) {
         match record {
             Ok(record) if self.state.targets.contains_key(&key.target) => {
-                let chunks = self.chunks.entry(key.target).or_default();
-                chunks.push((key.chunk, record));
+                self.taken += record.slots().count() as u64;
+                self.state.replace(key, Some(record));
             }
             Ok(_) => self.problems.add_of(key, "its target does not exist"),
             Err(reason) => self.problems.add_of(key, &reason),
         }
     }
 
-    /// Assigns the chunks to their targets. Checks that exactly the slots of the records are marked
-    /// as used (E6). A slot that two records refer to has been reported as a problem before.
+    /// Checks that exactly the slots of the records are marked as used (E6). A slot that two
+    /// records refer to has been reported as a problem before.
     fn finish(mut self) -> (State, Problems) {
-        let mut taken = 0;
-        for (target, chunks) in std::mem::take(&mut self.chunks) {
-            let state = self.state.targets.get_mut(&target);
-            let state = state.expect("chunks were kept only for existing targets");
-            for (chunk, record) in &chunks {
-                state.count(*chunk, record.slot_bytes(), 0);
-                taken += record.slots().count() as u64;
-            }
-            state.chunks = chunks.into_iter().collect();
-        }
         let mut problems = Vec::new();
-        self.slots.check_taken(taken, &mut problems);
+        self.slots.check_taken(self.taken, &mut problems);
         for problem in problems {
             self.problems.add(problem);
         }
@@ -301,7 +292,7 @@ impl Rebuild<'_> {
         let mut slots: BTreeMap<Position, (Option<Arc<Slot>>, u32)> = BTreeMap::new();
         let versions = || stored.committed.iter().chain(&stored.pending);
         for version in versions() {
-            if let Some(position) = check_version(key, version)? {
+            if let Some(position) = check_version(version)? {
                 let (_, end) = slots.entry(position).or_default();
                 *end = round_up(version.head.length).max(*end);
             }
@@ -387,7 +378,7 @@ impl Rebuild<'_> {
 }
 
 /// Checks that the fields of a version fit together. Returns its position.
-fn check_version(key: ChunkKey, version: &StoredVersion) -> Result<Option<Position>, String> {
+fn check_version(version: &StoredVersion) -> Result<Option<Position>, String> {
     let head = &version.head;
     let Some(stored) = version.position else {
         return if head.length == 0 && version.overlay.is_empty() {
@@ -400,7 +391,7 @@ fn check_version(key: ChunkKey, version: &StoredVersion) -> Result<Option<Positi
     if !head.exists || head.length == 0 {
         return Err(format!("slot {position} without bytes"));
     }
-    if SizeClass::of_chunk(key.chunk, head.length) != Some(position.group.class) {
+    if head.length > position.group.class.slot_bytes() {
         return Err(format!("{} bytes in slot {position}", head.length));
     }
     let end = block_count(head.length);

@@ -6,7 +6,7 @@ use std::sync::{Arc, atomic::Ordering};
 use common::env::Instant;
 use tokio::sync::RwLockReadGuard;
 use types::{
-    chunk::ContentDigest,
+    chunk::{ChunkId, ContentDigest},
     id::{ChainId, TargetId},
     rpc::storage::{
         AdoptChannelsRequest, CHANNELS_LENGTH_MAX, ChannelDone, FinishSyncRequest, ListChunksReply,
@@ -22,7 +22,7 @@ use crate::{
     background::lifecycle::believe_all,
     node::Node,
     replica::{role::Standing, sync::next_page},
-    serve::{serve_forwarded::UNDONE_NAMED_MAX, serve_read::check_named},
+    serve::{gone, serve_forwarded::UNDONE_NAMED_MAX, serve_read::check_named},
     target::Target,
 };
 
@@ -182,7 +182,13 @@ pub(crate) async fn finish_sync(
 ) -> Result<(), Status> {
     let version = request.chain_version;
     let target = syncing_target(node, request.chain, request.target, version, deadline).await?;
-    let _open = keep_syncing(node, &target, version, deadline).await?;
+    let _locked = target
+        .lock_chunk(&node.env, ChunkId::HORIZON, deadline)
+        .await?;
+    node.check(&target, &target.view(), |it: &Standing<'_>| {
+        it.check_syncing(version)
+    })?;
+    gone::follow_horizon(node, &target).await?;
     believe_all(node, &target).await?;
     if !target.finish_sync(version, PublicState::Syncing) {
         let why = format!("target {} is not syncing any more", target.id);

@@ -110,6 +110,7 @@ pub fn wrong_reads(mistake: Option<Mistake>) -> Result<Vec<&'static str>, String
                 ("cut", cut(&one).await?),
                 ("copy_up", copy_up(env, &one, &other).await?),
                 ("merge", merge(env, &one, &other).await?),
+                ("forgotten", forgotten(env, &one, &other).await?),
                 ("other_chain", other_chain(&client, &one, &other).await?),
                 ("lost_reply", lost_reply(world, &one, &other).await?),
                 ("late_seal", late_seal(env, &one, &other).await?),
@@ -211,6 +212,28 @@ async fn merge(env: &Env, one: &Mount, other: &Mount) -> Result<bool, Status> {
     let reader = User::open(other, "merged", Access::Read).await?;
     env.sleep(MERGED).await;
     reader.sees([1; 4]).await
+}
+
+/// The top that a writer knows is replaced, removed and forgotten while it is idle (protocol GW1).
+async fn forgotten(env: &Env, one: &Mount, other: &Mount) -> Result<bool, Status> {
+    let (root, top) = (Identity::root(), one.files.top());
+    let idle = User::open(other, "idle", Access::Write).await?;
+    let busy = User::open(one, "idle", Access::ReadWrite).await?;
+    idle.write(0, &cell_bytes(1).repeat(4)).await?;
+    clone(one, "idle", 0).await?;
+    let inode = one.files.lookup(&root, top, b"idle").await?.value.id;
+    let change = AttrChange {
+        length: Some(0),
+        ..AttrChange::default()
+    };
+    one.files
+        .set_attributes(&root, inode, change, Some(busy.handle))
+        .await?;
+    busy.write(0, &cell_bytes(2).repeat(4)).await?;
+    one.files.unlink(&root, top, b"idle-0").await?;
+    env.sleep(2 * MERGED).await;
+    idle.write(0, &cell_bytes(3)).await?;
+    busy.sees([3, 2, 2, 2]).await
 }
 
 /// A writer goes on to the next chain after a clone.

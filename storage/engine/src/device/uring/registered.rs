@@ -24,8 +24,8 @@ use io_uring::IoUring;
 
 use crate::device::files::OpenFile;
 
-/// The number of slots for files: more than the table of open files has, so that files that were
-/// evicted from it while in use also fit.
+/// The number of slots for files. Further files use their descriptors, because replacing one costs
+/// a system call.
 const FILES_MAX: u32 = 512;
 /// The slot after them, for the file of `keep`.
 const KEPT_FILE: u32 = FILES_MAX;
@@ -233,15 +233,7 @@ impl Registered {
         if let Some(slot) = table.take(key) {
             return Some(slot);
         }
-        let slot = match table.free.last() {
-            Some(slot) => *slot,
-            None => {
-                // The update below replaces the previous file in this slot.
-                let (slot, _) = table.oldest()?;
-                table.forget(slot);
-                slot
-            }
-        };
+        let slot = *table.free.last()?;
         let update = ring
             .submitter()
             .register_files_update(slot.0, &[file.as_raw_fd()]);
@@ -419,12 +411,12 @@ mod tests {
     }
 
     #[test]
-    fn files_replace_each_other_but_not_one_in_use() {
+    fn files_that_do_not_fit_replace_no_others() {
         let (ring, mut registered) = ring();
         let file = || Arc::new(OpenFile::new(tempfile::tempfile().unwrap()));
         let used = file();
         let slot = registered.take_file(&ring, &used);
-        for _ in 0..FILES_MAX + 10 {
+        for _ in 1..FILES_MAX {
             let other = file();
             let taken = registered.take_file(&ring, &other);
             assert!(taken.is_some() && taken != slot);
@@ -432,6 +424,7 @@ mod tests {
             // later release.
             registered.files.as_mut().unwrap().give_back(taken.unwrap());
         }
+        assert_eq!(registered.take_file(&ring, &file()), None);
         assert_eq!(registered.take_file(&ring, &used), slot);
     }
 

@@ -127,13 +127,9 @@ impl Engine {
             .inner
             .version_to_read(key, ReadVersion::Committed)
             .ok()?;
-        let detail = version.content.as_ref()?.detail.load_full()?;
+
         let range = offset..offset.saturating_add(length).min(version.head.length);
-        let source = Source {
-            chunk: key.chunk,
-            version,
-            detail,
-        };
+        let source = Source::at_hand(key.chunk, version, &range)?;
         let read = PlannedRead {
             source,
             range,
@@ -144,8 +140,8 @@ impl Engine {
             .overlay
             .iter()
             .any(|(block, _)| blocks.contains(block));
-        let has_sums = blocks.end as usize <= detail.sums.len();
-        (!read.range.is_empty() && is_in_slot && has_sums).then_some(read)
+
+        (!read.range.is_empty() && is_in_slot).then_some(read)
     }
 
     /// Performs reads, and calls `done` for each in their order. It gets `None` for a read that

@@ -94,7 +94,14 @@ impl Inner {
         shape: &Shape,
     ) -> Result<Written, EngineError> {
         let old = base.map(|base| (base.source.length(), &**base.source.slot()));
-        let plan = Plan::of(request.key.chunk, shape, old, self.small_update_bytes);
+        let before = old.map(|(_, slot)| slot.position().group.class);
+        let class = SizeClass::of_chunk(
+            request.key.chunk,
+            shape.length.max(self.slot_bytes_min),
+            before,
+        );
+        let class = class.expect("the shape was checked against the largest class");
+        let plan = Plan::of(class, shape, old, self.small_update_bytes);
         match (plan, base) {
             (Plan::Empty, _) => Ok(Written {
                 content: None,
@@ -117,7 +124,7 @@ impl Inner {
             (Plan::Log(blocks), Some(base)) => self.log(request, base, shape, blocks).await,
             (Plan::Append(from), Some(base)) => self.append(request, base, shape, from).await,
             (Plan::Copy, base) => {
-                self.copy(request, base.map(|base| base.source), shape)
+                self.copy(request, base.map(|base| base.source), shape, class)
                     .await
             }
             (Plan::Same | Plan::Truncate | Plan::Log(_) | Plan::Append(_), None) => {
@@ -267,11 +274,10 @@ impl Inner {
         request: &UpdateRequest,
         old: Option<&Source>,
         shape: &Shape,
+        class: SizeClass,
     ) -> Result<Written, EngineError> {
-        let class = SizeClass::of_chunk(request.key.chunk, shape.length);
-        let class = class.expect("the shape was checked against the largest class");
         let purpose = match old {
-            _ if types::stored_namespace::is_log(request.key.chunk.inode) => Purpose::NamespaceLog,
+            _ if request.key.chunk.is_needed_to_remove() => Purpose::NamespaceLog,
             Some(old) if old.slot().position().group.class >= class => Purpose::NewVersion,
             _ if types::stored_namespace::owns(request.key.chunk.inode) => Purpose::NamespaceImage,
             _ => Purpose::NewChunk,

@@ -10,8 +10,6 @@
 
 use std::ops::Range;
 
-use types::chunk::ChunkId;
-
 use super::Shape;
 use crate::{
     group::{BLOCK_BYTES, SizeClass, block_count, round_up},
@@ -37,7 +35,7 @@ pub(super) enum Plan {
 impl Plan {
     /// `old` is the length of the committed content, and its slot.
     pub(super) fn of(
-        chunk: ChunkId,
+        class: SizeClass,
         shape: &Shape,
         old: Option<(u32, &Slot)>,
         small_update_bytes: u32,
@@ -48,7 +46,7 @@ impl Plan {
         let Some((old_length, slot)) = old else {
             return Self::Copy;
         };
-        if SizeClass::of_chunk(chunk, shape.length) != Some(slot.position().group.class) {
+        if class != slot.position().group.class {
             return Self::Copy;
         }
         if shape.payload.is_none() && shape.kept == shape.length {

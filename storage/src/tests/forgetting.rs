@@ -1,0 +1,169 @@
+//! Removed files leave no records, and late requests about them still fail (protocol GW1, GW2).
+
+use std::{ops::Range, time::Duration};
+
+use common::shutdown::Shutdown;
+use types::{
+    chunk::{ChunkId, Update},
+    id::InodeId,
+    rpc::storage::{
+        Change, ForwardRequest, ForwardUpdate, Marker, ReadMode, Removal, RemoveFiles, SealLayers,
+        SealRequest,
+    },
+    status::StatusCode,
+    target::LocalState,
+    version::ChunkVersion,
+};
+
+use super::{
+    cluster::{CHAIN, Cluster, LastServing, Offline, Serving, Syncing, chunk, tag},
+    failure::{continue_with_higher_sum, leave_pending},
+    hostile::forward,
+};
+
+fn of(inode: u64) -> ChunkId {
+    ChunkId {
+        inode: InodeId(inode),
+        index: 0,
+    }
+}
+
+async fn write(cluster: &Cluster, files: Range<u64>) {
+    for file in files {
+        cluster.write(1, of(file), 0, b"data").await.unwrap();
+    }
+}
+
+/// Returns when the head has forgotten them. Every second one is a layer.
+async fn remove(cluster: &Cluster, files: Range<u64>) {
+    let removal = |id| Removal {
+        chain: CHAIN,
+        inode: InodeId(id),
+        is_layer: id % 2 == 0,
+    };
+    let request = Vec::from_iter(files.clone().map(|id| (removal(id), cluster.version())));
+    let results = cluster.ask::<RemoveFiles>(1, &request).await.unwrap();
+    assert!(results.into_iter().all(|it| it.unwrap().is_done));
+    cluster
+        .wait("the records to go", || {
+            cluster
+                .contents(1)
+                .iter()
+                .all(|it| !files.contains(&it.0.inode.0))
+        })
+        .await;
+}
+
+#[tokio::test]
+async fn only_the_horizon_and_the_floors_of_existing_files_stay() {
+    let (cluster, meta) = (Cluster::start(3).await, Shutdown::new());
+    let _server = cluster.start_meta(&meta).await;
+    write(&cluster, 7..8).await;
+    let cut = cluster.item(chunk(0), Update::Remove, cluster.fresh_tag());
+    cluster
+        .update(1, cut, b"", Duration::from_secs(10))
+        .await
+        .unwrap();
+    for files in [100..130, 200..500] {
+        crate::serve::gone::enqueue(&cluster.node(1).node, &cluster.target(1), chunk(0).inode);
+        write(&cluster, files.clone()).await;
+        remove(&cluster, files).await;
+        assert_eq!([1, 2, 3].map(|id| cluster.engine(id).records()), [2; 3]);
+    }
+    assert_eq!(
+        cluster
+            .write(1, chunk(0), 0, b"new")
+            .await
+            .unwrap()
+            .commit_version,
+        ChunkVersion(3)
+    );
+}
+
+#[tokio::test]
+async fn late_requests_fail_also_at_a_target_that_was_away() {
+    let (cluster, meta) = (Cluster::start(2).await, Shutdown::new());
+    let server = cluster.start_meta(&meta).await;
+    write(&cluster, 10..12).await;
+    cluster.kill(2).await;
+    cluster.set_chain(&[(1, Serving), (2, Offline)]);
+    remove(&cluster, 10..12).await;
+    cluster.start_node(2).await;
+    cluster.wait_local(2, LocalState::Online).await;
+    cluster.set_chain(&[(1, Serving), (2, Syncing)]);
+    cluster.wait_local(2, LocalState::UpToDate).await;
+    cluster.set_chain(&[(1, Serving), (2, Serving)]);
+    let late = ForwardRequest {
+        chunk: of(10),
+        ..forward(
+            Some(Change::Update(Update::Extend { length: 9 })),
+            cluster.version(),
+            1,
+        )
+    };
+    assert_eq!(
+        cluster
+            .ask::<ForwardUpdate>(2, &late)
+            .await
+            .unwrap_err()
+            .code,
+        StatusCode::NotReady
+    );
+
+    cluster.set_chain(&[(2, Serving), (1, Offline)]);
+    let seal = SealRequest {
+        chain: CHAIN,
+        chain_version: cluster.version(),
+        layers: vec![InodeId(10)],
+        marker: Marker::Sealed,
+    };
+    cluster.ask::<SealLayers>(2, &seal).await.unwrap();
+    let read = async |file| {
+        cluster
+            .read(2, of(file), ReadMode::Linearizable)
+            .await
+            .unwrap_err()
+            .code
+    };
+    let write = async |file| {
+        cluster
+            .write(2, of(file), 0, b"late")
+            .await
+            .err()
+            .map(|it| it.code)
+    };
+    assert_eq!(
+        (read(10).await, write(11).await),
+        (StatusCode::Sealed, Some(StatusCode::Sealed))
+    );
+    assert_eq!(
+        (read(7).await, cluster.engine(2).records()),
+        (StatusCode::ChunkNotFound, 1)
+    );
+
+    // Files that are new or known need no metadata server.
+    meta.trigger();
+    server.join().await;
+    assert_eq!(
+        [write(7).await, write(12).await, write(11).await],
+        [None, None, Some(StatusCode::NotReady)]
+    );
+}
+
+#[tokio::test]
+async fn an_old_disk_neither_wins_by_forgotten_files_nor_brings_them_back() {
+    for order in [[1, 2], [2, 1]] {
+        let (cluster, meta) = (Cluster::start(2).await, Shutdown::new());
+        let _server = cluster.start_meta(&meta).await;
+        write(&cluster, 10..40).await;
+        cluster.set_chain(&[(1, Serving), (2, Offline)]);
+        leave_pending(&cluster, 2, of(50), b"more", tag(100, 1)).await;
+        cluster.kill(2).await;
+        remove(&cluster, 10..40).await;
+        write(&cluster, 7..8).await;
+        cluster.kill(1).await;
+        cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+        assert_eq!(continue_with_higher_sum(&cluster, order).await, 1);
+        assert_eq!([1, 2].map(|id| cluster.engine(id).records()), [2; 2]);
+    }
+}
