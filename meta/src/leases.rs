@@ -272,6 +272,7 @@ impl LeaseServer {
                 return None;
             }
             let begun = table.poll(client, request, now, until, new_term, self.env.wall().0);
+            crate::metrics::leases(table.held);
             (
                 begun,
                 if table.earlier.awaits(client, now) {

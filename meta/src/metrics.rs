@@ -21,6 +21,8 @@ const TELLS: &str = "penstock_meta_tells_total";
 /// The marks of this server in FoundationDB: the directories and groups of files that its clients
 /// may know.
 const MARKS: &str = "penstock_meta_marks";
+/// The leases of all clients. Above 3 million, the oldest ones end.
+const LEASES: &str = "penstock_meta_leases";
 /// How often other servers have retired this one although it ran.
 const RETIREMENTS: &str = "penstock_meta_retirements_total";
 /// Images of the namespace that this server has written to the chains, each of which has replaced a
@@ -40,6 +42,11 @@ pub(crate) fn told() {
 /// Sets the number of marks.
 pub(crate) fn marks(count: usize) {
     gauge!(MARKS).set(f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
+}
+
+/// Sets the number of leases.
+pub(crate) fn leases(count: usize) {
+    gauge!(LEASES).set(f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
 }
 
 /// Counts a retirement of this server.

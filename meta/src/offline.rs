@@ -5,6 +5,7 @@ mod records;
 
 use std::{
     fs,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -41,9 +42,16 @@ pub use crate::on_chains::moves::Error;
 /// A new store begins this far ahead of the managers, so that each earlier one counts as older.
 const COUNT_STEP: u64 = 1 << 20;
 
+/// FoundationDB returns 80,000 bytes at a time. They take about half of that on a server's disk.
+const PAGE_BYTES: u64 = 40_000;
+/// The time to copy and compare them, without the round trips.
+const PAGE_WORK: Duration = Duration::from_millis(4);
+
 /// What `penstock` asks of the program that has the client of FoundationDB.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Job {
+    /// Tests the target of `MoveToFdb`, and estimates its time. The server may run.
+    Check,
     /// Moves the namespace from the chains to an empty prefix.
     MoveToFdb,
     /// Moves it back.
@@ -78,13 +86,21 @@ pub async fn run(
     progress: &Progress,
     say: &(dyn Fn(&str) + Sync),
 ) -> Result<(), Error> {
-    let shutdown = Shutdown::new();
-    let (data, files) = server::connect_stopped(config, env, &shutdown).await?;
     let fdb = Records {
         env: env.clone(),
         kv,
         progress: progress.clone(),
     };
+    if let Job::Check = job {
+        check_empty(config, &fdb, fdb.standing().await?).await?;
+        say(&format!(
+            "FoundationDB answers, and the prefix is empty; {}",
+            estimate(config, &fdb).await?
+        ));
+        return Ok(());
+    }
+    let shutdown = Shutdown::new();
+    let (data, files) = server::connect_stopped(config, env, &shutdown).await?;
     let mut work = Work {
         config,
         data,
@@ -102,13 +118,49 @@ pub async fn run(
         (Job::MoveToFdb, Some(stored)) => work.move_to_fdb(stored).await,
         (Job::MoveToFdb, None) => work.current().await.map(drop),
         (Job::MoveToChains, None) => work.move_to_chains().await,
-        (Job::MoveToChains, Some(_)) => Ok(()),
+        (Job::MoveToChains, Some(_)) | (Job::Check, _) => Ok(()),
         (Job::Cancel, Some(stored)) => work.stay_on_chains(stored).await,
         (Job::Cancel, None) => work.stay_in_fdb().await,
         (Job::Continue | Job::Backup(_), None) => work.continue_from_copy().await,
         (Job::Continue | Job::Backup(_), Some(_)) => {
             Err("the namespace is on the chains; set `kv = \"embedded\"`".into())
         }
+    }
+}
+
+/// What an interrupted command has written counts as nothing.
+async fn check_empty(config: &MetaConfig, fdb: &Records, found: Standing) -> Result<(), Error> {
+    if found.filler.is_some() || fdb.is_empty().await? {
+        return Ok(());
+    }
+    let prefix = &config.fdb_prefix;
+    Err(
+        format!("FoundationDB has keys with the prefix `{prefix}`; set another `fdb_prefix`")
+            .into(),
+    )
+}
+
+/// Estimates a move from the size of the server's store and the time of a read. Nothing is written
+/// for it, so the speed of commits is an assumption.
+async fn estimate(config: &MetaConfig, fdb: &Records) -> Result<String, Error> {
+    let began = fdb.env.now();
+    for _ in 0..8 {
+        fdb.standing().await?;
+    }
+    let page_time = (fdb.env.now() - began) / 8 + PAGE_WORK;
+    let pages = bytes_below(&config.data.join("kv")) / PAGE_BYTES;
+    let time = Duration::from_secs(1) + page_time * u32::try_from(pages)?;
+    Ok(format!(
+        "the move takes roughly {}",
+        common::text::duration(time.as_secs())
+    ))
+}
+
+/// Leaves out the files that a running server removes meanwhile.
+fn bytes_below(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|it| bytes_below(&it.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |it| 512 * it.blocks()),
     }
 }
 
@@ -179,26 +231,17 @@ impl Work<'_> {
         ))
     }
 
-    /// What an interrupted command has written counts as nothing.
-    async fn check_empty(&self, found: Standing) -> Result<(), Error> {
-        if found.filler.is_some() || self.fdb.is_empty().await? {
-            return Ok(());
-        }
-        Err(format!(
-            "FoundationDB has keys with the prefix `{}`; set another `fdb_prefix`",
-            self.config.fdb_prefix
-        )
-        .into())
-    }
-
     async fn move_to_fdb(&self, stored: &StoredNamespace) -> Result<(), Error> {
         let (mut found, source) = (self.fdb.standing().await?, Some(stored.newest()));
         if found.source != source {
-            self.check_empty(found).await?;
+            check_empty(self.config, &self.fdb, found).await?;
             let (kv, local) = self.open(self.data.path())?;
             self.files.open_end(stored, &*kv.as_cache()).await?;
             let owner = self.owner(&local).await?;
-            (self.say)("copying the records to FoundationDB, and comparing them");
+            (self.say)(&format!(
+                "copying the records to FoundationDB, and comparing them; {}",
+                estimate(self.config, &self.fdb).await?
+            ));
             let filled = self.fdb.fill(found, &local).await?;
             (self.say)("closing the log on the chains");
             self.files.close_log(stored, &*kv.as_cache()).await?;
@@ -351,10 +394,10 @@ impl Work<'_> {
             fs::create_dir_all(&adapted)
         };
         if self.has_restored_store().await? {
-            self.check_empty(found).await?;
+            check_empty(self.config, &self.fdb, found).await?;
             renew()?;
             fs::rename(data.join("kv"), adapted.join("kv"))?;
-        } else if self.check_empty(found).await.is_err() {
+        } else if check_empty(self.config, &self.fdb, found).await.is_err() {
             self.owner(&self.fdb).await?;
             found = self.close(found).await?;
             renew()?;

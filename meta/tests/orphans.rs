@@ -145,7 +145,9 @@ async fn a_store_knows_the_ids_that_were_noted_in_it() {
         handed_out.push(ids.next(None, deadline).await.unwrap());
         ids.record().await.unwrap();
     }
-    let blocks = id_block::load_all(&mut *kv::Kv::begin(&*kv)).await.unwrap();
+    let blocks = id_block::load_of(&mut *kv::Kv::begin(&*kv), handed_out.clone())
+        .await
+        .unwrap();
     let is_known = |inode| meta::service::inode_ids::is_known(&blocks, inode);
     let known = handed_out.into_iter().map(is_known);
     assert!(known.eq([true, true, false]));

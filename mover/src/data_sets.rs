@@ -71,7 +71,7 @@ impl Worker for DataSetWorker {
         }
         while let Some((directory, pause)) = self.jobs.ended(env, now + LOOK_EVERY).await {
             self.jobs
-                .pause(directory, env.now() + pause.unwrap_or_default());
+                .pause(directory, env.now(), pause.unwrap_or_default());
         }
         Next::Again
     }

@@ -1,7 +1,10 @@
 //! Work on several directories at the same time. One whose bucket is slow does not hold up the
 //! others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use common::env::{Env, Instant};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -49,8 +52,9 @@ impl<T: Send + 'static> Jobs<T> {
             .push(task.join().map(move |result| (directory, result)).boxed());
     }
 
-    pub(crate) fn pause(&mut self, directory: InodeId, until: Instant) {
-        self.paused.insert(directory, until);
+    pub(crate) fn pause(&mut self, directory: InodeId, now: Instant, length: Duration) {
+        self.paused.retain(|_, until| *until > now);
+        self.paused.insert(directory, now + length);
     }
 
     /// The number of jobs under way.

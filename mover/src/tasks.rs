@@ -142,6 +142,7 @@ impl Tasks {
 
     fn may_look_up(&self, set: InodeId) -> bool {
         let (now, mut looked) = (self.lists.duty.client.env.now(), self.looked.lock());
+        looked.retain(|_, until| *until > now);
         let until = looked.entry(set).or_insert(now);
         let may = *until < now + LOOK_UPS.0 * LOOK_UPS.1;
         if may {

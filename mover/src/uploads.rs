@@ -141,7 +141,7 @@ impl Worker for UploadWorker {
         while let Some((directory, (upload, state, looked))) =
             self.jobs.ended(env, now + LOOK_EVERY).await
         {
-            self.jobs.pause(directory, env.now() + LOOK_EVERY);
+            self.jobs.pause(directory, env.now(), LOOK_EVERY);
             self.states.insert(directory, state);
             let now = looked.unwrap_or_else(|status| {
                 tracing::warn!(path = upload.path, %status, "an upload does not continue");

@@ -150,6 +150,8 @@ impl StorageConfig {
         let share =
             |percent: u32| memory / 100 / self.disk_dirs().len() as u64 * u64::from(percent);
         EngineConfig {
+            // The index of the record store of a full disk fits into 64 MiB.
+            cache_bytes: share(1).min(64 << 20),
             sums_cache_bytes: share(self.chunk_cache_percent),
             record_bytes: share(75_u32.saturating_sub(self.chunk_cache_percent)),
             slot_bytes_min: self.slot_bytes_min,

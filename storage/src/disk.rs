@@ -245,7 +245,11 @@ impl Disk {
             read: rate(&self.reads.bytes),
             written: rate(&self.writes.bytes),
         };
-        crate::metrics::records(self.index, self.engine.as_ref().map_or(0, Engine::records));
+        let (records, floors) = self
+            .engine
+            .as_ref()
+            .map_or((0, 0), |it| (it.records(), it.floors()));
+        crate::metrics::records(self.index, records, floors);
         let details = DiskDetails {
             memory_percent: self
                 .engine

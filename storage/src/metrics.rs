@@ -20,6 +20,8 @@ const SETTLED: &str = "penstock_storage_settled_total";
 
 /// The records of chunks, including removed ones that are not forgotten yet, by disk.
 const RECORDS: &str = "penstock_storage_records";
+/// The removed chunks that still have a record (version floors), by disk.
+const FLOORS: &str = "penstock_storage_floors";
 /// Records of removed chunks that were dropped.
 const FORGOTTEN: &str = "penstock_storage_forgotten_records_total";
 /// Questions to a metadata server whether files still exist.
@@ -94,7 +96,8 @@ pub(crate) fn settled() {
     metrics::counter!(SETTLED).increment(1);
 }
 
-pub(crate) fn records(disk: DiskIndex, count: u64) {
+pub(crate) fn records(disk: DiskIndex, count: u64, floors: u64) {
+    metrics::gauge!(FLOORS, "disk" => disk.to_string()).set(floors as f64);
     metrics::gauge!(RECORDS, "disk" => disk.to_string()).set(count as f64);
 }
 

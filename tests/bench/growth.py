@@ -67,7 +67,10 @@ def namespace(files=5_000_000):
 
 
 def aged(rounds=20):
-    figures = list(age(rounds, 2000))
+    figures = []
+    for one in age(rounds, 4000):
+        figures.append(one)
+        print(f"round {len(figures)}:", *(f"{it:.2f}" for it in one.values()), flush=True)
     print(f"| | round 2 | round {rounds // 2} | round {rounds} | ratio |\n| --- | --- | --- | --- | --- |")
     for name in figures[0]:
         first, middle, last = (figures[it - 1][name] for it in (2, rounds // 2, rounds))

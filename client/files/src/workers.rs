@@ -72,6 +72,7 @@ impl Worker for Reporter {
             .await;
         parts.writes.look_at_space().await;
         parts.quotas.give_back_idle().await;
+        parts.ctx.just_written.expire(parts.ctx.env().now());
         self.rounds += 1;
         if self.rounds.is_multiple_of(READ_ROUNDS) {
             parts.usage.report_uses().await;

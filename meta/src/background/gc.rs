@@ -114,6 +114,8 @@ pub struct Collector {
 /// The last name that was removed from each directory that is being emptied (protocol GW5).
 type Positions = Mutex<BTreeMap<InodeId, Vec<u8>>>;
 
+const POSITIONS_MAX: usize = 65_536;
+
 #[derive(Debug)]
 struct Failed {
     retry_at: Instant,
@@ -477,7 +479,12 @@ async fn remove_tree(namespace: &Namespace, entry: Entry, positions: &Positions)
     let mut after = positions.lock().remove(&entry.inode).unwrap_or_default();
     let done = empty_tree(namespace, entry, &mut after).await;
     if !matches!(done, Ok(true)) {
-        positions.lock().insert(entry.inode, after);
+        let mut positions = positions.lock();
+        // Those of trees that another server has finished would stay.
+        if positions.len() >= POSITIONS_MAX {
+            positions.clear();
+        }
+        positions.insert(entry.inode, after);
     }
     let work = format!("emptying the removed directory {}", entry.inode);
     let path = if done.is_err() {

@@ -118,14 +118,19 @@ impl OrphanRemover {
     }
 
     async fn store_position(&mut self) -> Result<(), MetaError> {
-        let (mut txn, now) = (self.namespace.kv.begin(), self.namespace.env.now());
-        match self.chains.first_key_value() {
-            Some(_) if now < self.stored + PAUSE => return Ok(()),
-            Some((&chain, &from)) => txn.set(&KEY, &codec::encode(&Position { chain, from })),
-            None => txn.clear(&KEY),
+        let (env, next) = (&self.namespace.env, self.chains.first_key_value());
+        if next.is_some() && env.now() < self.stored + PAUSE {
+            return Ok(());
         }
-        self.stored = now;
-        Ok(txn.commit().await.map(drop)?)
+        self.stored = env.now();
+        kv::transact(env, &self.namespace.kv, self.stored + PAUSE, |txn| {
+            match next {
+                Some((&chain, &from)) => txn.set(&KEY, &codec::encode(&Position { chain, from })),
+                None => txn.clear(&KEY),
+            }
+            Box::pin(async { Ok(()) })
+        })
+        .await
     }
 
     async fn look_at(&mut self, chain: ChainId, from: ChunkId) -> Result<(), MetaError> {
@@ -142,7 +147,7 @@ impl OrphanRemover {
         }
         let txn = &mut *namespace.kv.begin();
         store::inode::require(txn, ROOT_INODE, ReadMode::Snapshot).await?;
-        let blocks = store::server::id_block::load_all(txn).await?;
+        let blocks = store::server::id_block::load_of(txn, missing.iter().copied()).await?;
         let all = missing.len();
         missing.retain(|inode| inode_ids::is_known(&blocks, *inode));
         self.unknown += (all - missing.len()) as u64;

@@ -158,10 +158,11 @@ impl Silence {
     /// The entry of a client. It is `new` if there was none.
     fn note(&mut self, client: ClientId, new: Ended) -> &mut Ended {
         if self.ended.len() >= ENDED_MAX {
-            // If this client comes back, it counts as having been away since this server began.
-            let oldest = self.ended.iter().min_by_key(|(_, ended)| ended.last.at);
-            if let Some(oldest) = oldest.map(|(client, _)| *client) {
-                self.ended.remove(&oldest);
+            // The oldest tenth goes at once, because the search looks at all. A client that comes
+            // back counts as having been away since this server began.
+            let mut all = Vec::from_iter(self.ended.iter().map(|(id, it)| (it.last.at, *id)));
+            for (_, oldest) in all.select_nth_unstable(ENDED_MAX / 10).0 {
+                self.ended.remove(oldest);
             }
         }
         self.ended.entry(client).or_insert(new)

@@ -162,7 +162,7 @@ pub(super) struct Table {
     /// The last term of each client.
     current: BTreeMap<ClientId, TermId>,
     holders: HashMap<Fact, BTreeMap<TermId, LeaseHolder>>,
-    held: usize,
+    pub(super) held: usize,
     pub(super) held_max: usize,
     /// The number of leases that were ever granted.
     granted: u64,

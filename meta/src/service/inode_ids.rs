@@ -153,6 +153,7 @@ impl InodeIds {
             let current = *self.block.lock();
             [self.used_up.lock().clone(), Vec::from_iter(current)].concat()
         };
+        recorded.retain(|number, _| blocks.iter().any(|it| it.number == *number));
         for Block { number, next } in blocks {
             let known = recorded.entry(number).or_default();
             if known.count < known.next {
@@ -189,7 +190,7 @@ impl InodeIds {
     }
 }
 
-/// Returns whether a store with these blocks (`id_block::load_all`) has seen an inode.
+/// Returns whether a store with these blocks (`id_block::load_of`) has seen an inode.
 pub fn is_known(blocks: &BTreeMap<u64, u64>, inode: InodeId) -> bool {
     let (block, index) = inode.in_block();
     blocks.get(&block).is_some_and(|count| index < *count)

@@ -1,8 +1,11 @@
 //! A database that fails the test when a transaction reads key after key (protocol FD2).
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering::Relaxed},
+use std::{
+    cell::RefCell,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
@@ -15,12 +18,20 @@ use kv::{
     CommitVersion, KeyRange, RangeOptions, RangePage,
     remote::{Answer, CommitRequest, Database, Priority, ReadVersion},
 };
+use types::rpc::meta::RemoveTree;
+
+use crate::support::{ROOT, World, named};
 
 /// The most round trips of a transaction.
 const TRIPS_MAX: usize = 32;
 
 /// A round trip ends when all tasks have had so many turns without a further read.
 const TURNS: u32 = 16;
+
+thread_local! {
+    /// The ranges that the test of this thread has read.
+    static PAGES: RefCell<Vec<KeyRange>> = const { RefCell::new(Vec::new()) };
+}
 
 #[derive(Debug)]
 pub(super) struct Counting(pub(super) Arc<dyn Database>);
@@ -92,6 +103,7 @@ impl ReadVersion for Version {
     }
 
     fn page(&self, range: &KeyRange, options: RangeOptions) -> Answer<RangePage> {
+        PAGES.with_borrow_mut(|pages| pages.push(range.clone()));
         let before = self.1.lock().range.replace(range.clone());
         let is_first = before.is_none_or(|it| it.end != range.end);
         self.share_trip(
@@ -99,4 +111,34 @@ impl ReadVersion for Version {
             self.0.page(range, options),
         )
     }
+}
+
+/// Checks protocol GW5. A store steps over each removed name at the start of a range.
+#[tokio::test(start_paused = true)]
+async fn emptying_a_directory_does_not_read_its_removed_names_again() {
+    let mut steps = Vec::new();
+    for count in [400, 4000] {
+        let world = World::on(super::counting()).await;
+        let directory = world.mkdir(ROOT, "tree").await;
+        for number in 0..count {
+            world.file(directory, &number.to_string()).await;
+        }
+        world.run::<RemoveTree>(named(ROOT, "tree")).await.unwrap();
+        PAGES.take();
+        let mut collector = world.collector();
+        while world.get(directory).await.is_ok() {
+            collector.collect().await.unwrap();
+        }
+        let names = meta::store::dentry::range(directory);
+        let listings = Vec::from_iter(PAGES.take().into_iter().filter(|it| it.end == names.end));
+        let starts = BTreeSet::from_iter(listings.iter().map(|it| &it.begin));
+        assert!(starts.len() > count / 200);
+        steps.push(
+            listings
+                .iter()
+                .filter(|it| Some(&&it.begin) == starts.first())
+                .count(),
+        );
+    }
+    assert_eq!(steps[0], steps[1]);
 }

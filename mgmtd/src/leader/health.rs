@@ -48,6 +48,9 @@ struct Judge<'a> {
     is_outage: OnceCell<bool>,
 }
 
+const MEMORY_LOW_PERCENT: u64 = 70;
+const MEMORY_REMEDY: &str = "remove small files, add nodes, or restart the node with more `memory_bytes` or a lower `chunk_cache_percent`";
+
 /// The health of the cluster, and its jobs.
 pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>) -> Overview {
     let checks = Vec::new();
@@ -437,6 +440,15 @@ impl Judge<'_> {
         }
     }
 
+    /// More disks do not help such a node.
+    fn is_short_of_memory(&self, node: NodeId) -> bool {
+        self.facts.details.get(&node).is_some_and(|it| {
+            it.disks
+                .iter()
+                .any(|disk| disk.memory_percent >= MEMORY_LOW_PERCENT)
+        })
+    }
+
     fn fill_levels(&mut self) {
         let facts = self.facts;
         let working = facts.disks.values().filter(|disk| disk.failure.is_none());
@@ -461,7 +473,11 @@ impl Judge<'_> {
                 kind,
                 "disks",
                 text,
-                "remove files, or add disks and run: penstock admin rebalance",
+                if self.is_short_of_memory(fullest.node) {
+                    MEMORY_REMEDY
+                } else {
+                    "remove files, or add disks and run: penstock admin rebalance"
+                },
             );
         }
         for disk in &facts.space.server_disks {

@@ -84,6 +84,9 @@ impl Manager {
         } = request;
         let node = self.lead(|memory, cluster, now| {
             if invited {
+                memory
+                    .invitations
+                    .retain(|_, made| now < *made + INVITATION_PERIOD);
                 memory.invitations.insert(key, now);
             }
             node.or_else(|| role.node_kind().map(|_| unused_node(cluster)))

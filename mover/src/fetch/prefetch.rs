@@ -113,6 +113,9 @@ impl Fetches {
         let others = set.options.prefetch.saturating_sub(1);
         {
             let mut state = self.prefetch.state.lock();
+            if state.credits.len() >= FILES_MAX {
+                state.credits.clear();
+            }
             let credit = state.credits.entry(file.set).or_default();
             *credit = (*credit + (range.end - range.start) * u64::from(others)).min(CREDIT_MAX);
             state.is_new(file.inode, self.client.env.now());

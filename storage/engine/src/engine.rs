@@ -446,6 +446,11 @@ impl Engine {
         self.inner.state.lock().records
     }
 
+    /// The number of removed chunks that still have a record.
+    pub fn floors(&self) -> u64 {
+        self.inner.state.lock().floors
+    }
+
     /// The directory of a real disk.
     pub fn dir(&self) -> Option<&DataDir> {
         self.inner.dir.as_ref()

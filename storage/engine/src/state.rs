@@ -100,6 +100,8 @@ pub(crate) struct State {
     pub(crate) targets: BTreeMap<TargetId, TargetState>,
     /// The number of chunks of all targets, including removed ones.
     pub(crate) records: u64,
+    /// The removed ones among them.
+    pub(crate) floors: u64,
     in_use: BTreeMap<ChunkKey, Record>,
     /// The sum of their `cost`.
     cache_bytes: u64,
@@ -115,6 +117,7 @@ impl State {
         Self {
             targets: BTreeMap::new(),
             records: 0,
+            floors: 0,
             in_use: BTreeMap::new(),
             cache_bytes: 0,
             cache_bytes_max: u64::MAX,
@@ -255,6 +258,8 @@ impl State {
         let existed = self.record(key).is_some();
         self.records = self.records + u64::from(record.is_some()) - u64::from(existed);
         self.cache_bytes += record.as_ref().map_or(0, cost);
+        let floors = |record: &Record| u64::from(record.versions().all(|it| !it.head.exists()));
+        self.floors += record.as_ref().map_or(0, floors);
         let target = self.targets.get_mut(&key.target);
         let target = target.expect("chunks change only in existing targets");
         let added = record.as_ref().map_or(0, Record::slot_bytes);
@@ -271,6 +276,7 @@ impl State {
             }
         };
         self.cache_bytes -= before.as_ref().map_or(0, cost);
+        self.floors -= before.as_ref().map_or(0, floors);
         let removed = before.as_ref().map_or(0, Record::slot_bytes);
         target.count(key.chunk, added, removed);
         before

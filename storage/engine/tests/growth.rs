@@ -85,6 +85,7 @@ async fn a_disk_without_memory_refuses_only_new_chunks_and_starts_with_less() {
             .await
             .unwrap();
     }
+    assert_eq!(engine.floors(), 99);
     assert_eq!(
         engine
             .drop_removed(TARGET, key(0).chunk.inode)
@@ -93,6 +94,7 @@ async fn a_disk_without_memory_refuses_only_new_chunks_and_starts_with_less() {
             .len(),
         99
     );
+    assert_eq!(engine.floors(), 0);
     put(&engine, key(90), 1, 0, b"new").await;
     assert_eq!(read_all(&engine, key(0)).await.unwrap(), b"data stays");
 }
@@ -120,12 +122,26 @@ async fn a_large_group_and_its_whole_chunks_are_used_after_a_start_with_smaller_
                 pattern(index.into(), 5000)
             );
             // The checksums of its blocks were not loaded for that.
-            assert!(
-                engine.plan_read(key(index), 0, 5000).is_some()
-                    && engine.plan_read(key(index), 0, 4096).is_none()
+            assert_eq!(
+                [5000, 4096].map(|it| engine.plan_read(key(index), 0, it).unwrap().operations()),
+                [1, 2]
             );
         }
         assert_eq!(settled(&env, &engine).await.groups, 1);
+        let reads = (0..20)
+            .map(|it| engine.plan_read(key(it), 100, 200).unwrap())
+            .collect();
+        let mut found = Vec::new();
+        engine
+            .read_planned(reads, engine::Verify::All, |it| {
+                found.push(it.unwrap().unwrap().data.unwrap().to_vec())
+            })
+            .await;
+        assert!(
+            (0..20)
+                .map(|it| pattern(it, 5000)[100..300].to_vec())
+                .eq(found)
+        );
     }
 }
 
@@ -144,5 +160,28 @@ async fn empty_groups_stay_for_a_minute() {
     for (seconds, count) in [(55, 3), (70, 1)] {
         env.sleep(Duration::from_secs(seconds)).await;
         assert_eq!(groups(&disk).await.len(), count);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resync_may_use_the_last_tenth_of_the_memory() {
+    let (_, _, engine) = engine_with(EngineConfig {
+        record_bytes: 5000,
+        ..config()
+    })
+    .await;
+    for index in 0..=100 {
+        let copied = apply(
+            &engine,
+            key(index),
+            1,
+            Change::Replace { length: 4 },
+            b"data",
+        )
+        .await;
+        assert_eq!(
+            copied.err(),
+            (index == 100).then_some(EngineError::NoMemory)
+        );
     }
 }

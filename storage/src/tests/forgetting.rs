@@ -167,3 +167,42 @@ async fn an_old_disk_neither_wins_by_forgotten_files_nor_brings_them_back() {
         assert_eq!([1, 2].map(|id| cluster.engine(id).records()), [2; 2]);
     }
 }
+
+#[tokio::test]
+async fn a_removal_finds_the_chunks_behind_pages_of_floors() {
+    let cluster = Cluster::start(1).await;
+    let file = Removal {
+        chain: CHAIN,
+        inode: chunk(0).inode,
+        is_layer: false,
+    };
+    for indexes in [0..600, 600..603] {
+        for index in indexes.clone() {
+            cluster.write(1, chunk(index), 0, b"data").await.unwrap();
+        }
+        // Each request makes progress.
+        while cluster.engine(1).floors() < indexes.end.into() {
+            let results = cluster
+                .ask::<RemoveFiles>(1, &vec![(file, cluster.version())])
+                .await
+                .unwrap();
+            assert!(results[0].as_ref().unwrap().chunks > 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_only_copy_of_a_horizon_is_repaired_from_memory() {
+    let (cluster, meta) = (Cluster::start(1).await, Shutdown::new());
+    let _server = cluster.start_meta(&meta).await;
+    write(&cluster, 10..12).await;
+    remove(&cluster, 10..12).await;
+    super::damage::rot(&cluster, 1, ChunkId::HORIZON).await;
+    let mut scrubber = super::scrubbing::scrubber(&cluster, 1);
+    super::scrubbing::rounds(&cluster, &mut scrubber, 1).await;
+    assert_eq!(scrubber.total().repaired, 1);
+    assert_eq!(
+        cluster.write(1, of(11), 0, b"late").await.unwrap_err().code,
+        StatusCode::Sealed
+    );
+}

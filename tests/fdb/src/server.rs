@@ -257,8 +257,16 @@ fn obey(settings: &Path, counts: &Counts) {
             _ if !file.exists() => continue,
             "save" => store::with(store::Store::save),
             "restore" => store::with(store::Store::restore),
-            _ => fs::write(file.with_file_name("counts"), format!("{counts:?}"))
-                .expect("the directory exists"),
+            _ => {
+                let mut all = store::with(|it| it.conflicts.clone());
+                all.extend(
+                    counts
+                        .iter()
+                        .map(|(name, count)| ((*name).to_owned(), *count)),
+                );
+                fs::write(file.with_file_name("counts"), format!("{all:?}"))
+                    .expect("the directory exists");
+            }
         }
         fs::remove_file(file).expect("the order exists");
     }

@@ -121,6 +121,8 @@ pub(crate) struct Store {
     /// No version before the last recovery can be read.
     first: u64,
     saved: BTreeMap<Key, Values>,
+    /// The conflicts by the first four capitals of their key, which name a table of Penstock.
+    pub(crate) conflicts: BTreeMap<String, u64>,
 }
 
 /// The only store of the process.
@@ -132,6 +134,7 @@ pub(crate) fn with<T>(work: impl FnOnce(&mut Store) -> T) -> T {
         commits: 0,
         first: 0,
         saved: BTreeMap::new(),
+        conflicts: BTreeMap::new(),
     });
     work(&mut STORE.lock().expect("nothing panics with this lock"))
 }
@@ -237,7 +240,14 @@ impl Store {
             let since = self.written.iter().rev();
             let mut since = since.take_while(|(version, _)| *version > read);
             let hit = |range: &Range<Key>| commit.reads.iter().any(|read| overlap(read, range));
-            if since.any(|(_, range)| hit(range)) {
+            if let Some((_, range)) = since.find(|(_, range)| hit(range)) {
+                let table = range
+                    .start
+                    .iter()
+                    .map(|it| char::from(*it))
+                    .filter(char::is_ascii_uppercase)
+                    .take(4);
+                *self.conflicts.entry(table.collect()).or_default() += 1;
                 return Err(NOT_COMMITTED);
             }
         }

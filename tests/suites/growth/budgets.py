@@ -105,6 +105,7 @@ def little_memory():
             assert error.errno == errno.ENOSPC
         assert 400 < number < 460, number
         until("status to name the cause", lambda: "memory for records" in status(), pause=0.5)
+        assert "add disks" not in status()
         cluster.configure("storage", memory_bytes=30_000)
         for verb in "kill", "start":
             for node in 1, 2, 3:

@@ -70,6 +70,7 @@ class World(Measured):
         if party:
             self.stop(party, "KILL")
         command.kill(), command.communicate()
+        until("its lock to be free", lambda: not any(f":{it.stat().st_ino} " in Path("/proc/locks").read_text() for it in (self.server / "data").iterdir()), pause=0.05)
         if party:
             self.dev("start", party)
         self.settings.write_text("")
@@ -85,12 +86,12 @@ class World(Measured):
 def moves():
     to_fdb, to_chains, cancel = (["namespace", "move", *it] for it in (["--to", "fdb"], ["--to", "chains"], ["--cancel"]))
     with World("chains") as world:
+        assert "takes roughly" in run("sh", "-c", f"{PROGRAM} admin namespace check {world.dir}/meta-2 2>&1")
         for words, step, kv, refusal in (to_fdb, 2, '"fdb"', "is in FoundationDB"), (to_chains, 1, '"embedded"', "is stored on the chains"):
             before = world.content()
             world.stop_all()
             # With the log sealed, or the store closed.
             world.interrupt(step, None, *words)
-            time.sleep(0.2)
             penstock("admin", *cancel, world.server)
             world.start_all()
             assert world.content() == before
@@ -106,6 +107,7 @@ def moves():
             assert world.content() == before
         world.stop_all()
         assert not works("admin", *to_fdb, world.server), "the prefix is not empty"
+        assert not works("admin", "namespace", "check", world.server)
         world.configure("meta", fdb_prefix='"third/"')
         world.settings.write_text("away 1\n")
         assert not works("admin", *to_fdb, world.server), "FoundationDB is away"
@@ -170,7 +172,7 @@ def database_faults():
         world.settings.write_text(usual)
         before = counts()
         list(pool.map(work, itertools.islice(numbers, 200)))
-        print("200 files:", ", ".join(f"{count - before[name]} {name}" for name, count in counts().items()))
+        print("200 files:", ", ".join(f"{count - before.get(name, 0)} {name}" for name, count in counts().items()))
         for fault in "recovering 1", "locked 1", "away_for 1", f"{inodes}range_us 300000", f"{inodes}range_error 1009", f"{inodes}range_error 1037":
             results = pool.map(work, itertools.islice(numbers, 40))
             next(results)

@@ -13,6 +13,17 @@ use crate::out;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NamespaceVerb {
+    /// Test whether a metadata server can move to FoundationDB, and estimate the time.
+    #[command(after_help = "\
+Set `fdb_cluster_file` and `fdb_prefix` in the config.toml of each metadata server, and run this
+on each before you stop any. It changes nothing.
+
+Example:
+  penstock admin namespace check /var/lib/penstock/meta")]
+    Check {
+        /// The directory of a metadata server, or its configuration file.
+        dir: PathBuf,
+    },
     /// Move the namespace to FoundationDB, or back to the chains. The data of files is not copied.
     #[command(after_help = "\
 Unmount, and stop all metadata servers. Run this as the user and with the directory of the one that
@@ -44,10 +55,18 @@ pub(crate) enum Store {
 }
 
 /// Runs one verb.
-pub(crate) fn run(
-    NamespaceVerb::Move { dir, to, .. }: &NamespaceVerb,
-    json: bool,
-) -> anyhow::Result<()> {
+pub(crate) fn run(verb: &NamespaceVerb, json: bool) -> anyhow::Result<()> {
+    let (dir, to) = match verb {
+        NamespaceVerb::Move { dir, to, .. } => (dir, to),
+        NamespaceVerb::Check { dir } => {
+            run_job(config_of(dir)?, Job::Check)?;
+            return if json {
+                out::json(&serde_json::json!({ "can_move": true }))
+            } else {
+                Ok(())
+            };
+        }
+    };
     let (job, kv) = match to {
         Some(Store::Fdb) => (Job::MoveToFdb, Some("fdb")),
         Some(Store::Chains) => (Job::MoveToChains, Some("embedded")),

@@ -18,6 +18,10 @@ use types::{
 /// With more names, all of them are dropped. About 100 MB.
 const NAMES_MAX: usize = 1_000_000;
 
+/// Names that are gone are dropped after so many removals and renames, or one for every second name
+/// if that is more.
+const SWEEP_AFTER: usize = 16_384;
+
 /// After so many lookups in a directory that needed a server, the client lists it (protocol LE11).
 /// Programs look for many names that do not exist, for example modules and libraries.
 const LOOKUPS: u32 = 3;
@@ -47,6 +51,8 @@ pub struct NameCache {
 #[derive(Debug, Default)]
 struct Table {
     count: usize,
+    /// Removals and renames since the last sweep.
+    removed: usize,
     directories: HashMap<InodeId, Directory>,
 }
 
@@ -240,11 +246,41 @@ impl NameCache {
         let fact = Fact::Name(directory, name.to_vec());
         let since = self.leases.changed_to(&fact, since);
         self.knows(Name::new(directory, name), inode, since);
+        if inode.is_none() {
+            self.count_removal();
+        }
     }
 
     /// Notes that a name was changed here, or may have been.
     pub(crate) fn changed(&self, Name { directory, name }: Name<'_>) {
         self.leases.changed(&Fact::Name(directory, name.to_vec()));
+        self.count_removal();
+    }
+
+    fn count_removal(&self) {
+        let table = &mut *self.names.lock();
+        table.removed += 1;
+        if table.removed < SWEEP_AFTER.max(table.count / 2) {
+            return;
+        }
+        (table.removed, table.count) = (0, 0);
+        table.directories.retain(|id, known| {
+            let before = known.names.len();
+            known.names.retain(|name, (inode, since)| {
+                inode.is_some()
+                    && !self
+                        .leases
+                        .left(&Fact::Name(*id, name.to_vec()), *since)
+                        .is_zero()
+            });
+            // A name that was dropped may exist.
+            if known.names.len() < before {
+                known.complete_since = None;
+                known.names.shrink_to_fit();
+            }
+            table.count += known.names.len();
+            !known.names.is_empty()
+        });
     }
 }
 
@@ -255,6 +291,24 @@ mod tests {
     use super::*;
 
     const DIRECTORY: InodeId = InodeId(5);
+
+    #[tokio::test(start_paused = true)]
+    async fn removed_names_and_directories_are_dropped() {
+        for count in [SWEEP_AFTER, 10 * SWEEP_AFTER] {
+            let leases = MetaLeases::granted(&Env::seeded(1));
+            let (names, since) = (NameCache::new(&leases), || leases.asks().cacheable());
+            // An answer that a listing has overtaken.
+            names.made(DIRECTORY, since());
+            names.knows(Name::new(DIRECTORY, b"late"), None, leases.asks());
+            for id in (10..).map(InodeId).take(count) {
+                names.knows(Name::new(DIRECTORY, b"stays"), Some(id), since());
+                names.changed_to(Name::new(id, b"gone"), None, since());
+            }
+            assert_eq!(names.find(DIRECTORY, b"late"), None);
+            let table = names.names.lock();
+            assert_eq!((table.count, table.directories.len()), (1, 1));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_next_names_are_asked_for_if_programs_use_the_order_of_a_listing() {

@@ -55,6 +55,14 @@ enum State {
 }
 
 impl Table {
+    fn trim(&mut self, now: Instant) {
+        while let Some(&(written, oldest)) = self.by_age.first()
+            && (self.bytes > TOTAL_BYTES_MAX || written + AGE_MAX <= now)
+        {
+            self.remove(oldest);
+        }
+    }
+
     fn remove(&mut self, inode: InodeId) -> Option<Entry> {
         let entry = self.files.remove(&inode)?;
         self.by_age.remove(&(entry.written, inode));
@@ -76,11 +84,12 @@ impl JustWritten {
         table.bytes += bytes.len().max(ENTRY_BYTES);
         table.files.insert(inode, entry);
         table.by_age.insert((now, inode));
-        while let Some(&(written, oldest)) = table.by_age.first()
-            && (table.bytes > TOTAL_BYTES_MAX || written + AGE_MAX <= now)
-        {
-            table.remove(oldest);
-        }
+        table.trim(now);
+    }
+
+    /// Frees the entries that are too old to be used.
+    pub(crate) fn expire(&self, now: Instant) {
+        self.0.lock().trim(now);
     }
 
     /// A write lease has lasted until the close of its file, which had this content then.

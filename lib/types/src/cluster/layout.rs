@@ -141,7 +141,11 @@ impl Layout {
 
 /// Computes a permutation of `0..count` with the Fisher-Yates shuffle, starting at the last
 /// element, and random numbers of SplitMix64.
+/// Wide stripes advance by a fixed step instead.
 pub fn permutation(seed: u64, count: u32) -> Vec<u32> {
+    if count > SHUFFLED_MAX {
+        return (0..count).map(|at| permuted(seed, count, at)).collect();
+    }
     let mut state = seed;
     let mut order: Vec<u32> = (0..count).collect();
     for last in (1..order.len()).rev() {
@@ -154,6 +158,11 @@ pub fn permutation(seed: u64, count: u32) -> Vec<u32> {
 /// One element of `permutation`, without the memory for the others. It follows the swaps backwards,
 /// starting with the last one that can have touched the position.
 fn permuted(seed: u64, count: u32, position: u32) -> u32 {
+    if count > SHUFFLED_MAX {
+        let random = splitmix64(&mut { seed });
+        let at = (random >> 32) + u64::from(position) * STEPS[(random % 8) as usize];
+        return u32::try_from(at % u64::from(count)).unwrap_or(position);
+    }
     let mut at = u64::from(position);
     for last in at.max(1)..u64::from(count) {
         let earlier = u64::from(count) - 1 - last;
@@ -166,6 +175,11 @@ fn permuted(seed: u64, count: u32, position: u32) -> u32 {
     }
     u32::try_from(at).unwrap_or(position)
 }
+
+/// The widest stripe that is shuffled. Each read follows that many swaps (protocol GW10).
+const SHUFFLED_MAX: u32 = 64;
+/// Primes above `STRIPE_SIZE_MAX`, so that each reaches all columns of any stripe.
+const STEPS: [u64; 8] = [4099, 5003, 6007, 7001, 8009, 9001, 10_007, 11_003];
 
 /// The step of SplitMix64.
 const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -215,6 +229,21 @@ mod tests {
         assert_eq!(permutation(0, 1), [0]);
         assert_eq!(permutation(0, 8), VECTOR_0_8);
         assert_eq!(permutation(7, 4), VECTOR_7_4);
+    }
+
+    #[test]
+    fn a_wide_stripe_has_each_column_once() {
+        assert_eq!(permutation(0, 256)[..4], [57, 52, 47, 42]);
+        for count in SHUFFLED_MAX..=STRIPE_SIZE_MAX {
+            assert!(
+                STEPS
+                    .iter()
+                    .all(|step| (2..=64).chain([count]).all(|it| step % u64::from(it) != 0))
+            );
+            let mut order = permutation(count.into(), count);
+            order.sort_unstable();
+            assert!(order.into_iter().eq(0..count));
+        }
     }
 
     const VECTOR_0_8: [u32; 8] = [2, 5, 0, 3, 4, 6, 1, 7];

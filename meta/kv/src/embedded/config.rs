@@ -80,4 +80,10 @@ impl EmbeddedConfig {
     pub(super) fn block_cache_bytes(&self) -> u64 {
         self.cache_bytes / 4
     }
+
+    /// The size at which the tables in memory are sealed (see `rotator`). Under load, some more
+    /// wait to be written to disk.
+    pub(super) fn memtable_bytes(&self) -> u64 {
+        self.cache_bytes.clamp(256 << 10, 8 << 20)
+    }
 }

@@ -77,7 +77,12 @@ impl Engine {
                 .index_block_pinning_policy(in_memory())
                 .data_block_hash_ratio_policy(HashRatioPolicy::all(1.33))
         };
-        let trees = Trees::open(&database, options, &config.short_lived)?;
+        let trees = Trees::open(
+            &database,
+            options,
+            &config.short_lived,
+            config.memtable_bytes(),
+        )?;
         let versions = checked.confirm(trees.long_lived.get(VERSION_KEY)?.as_deref())?;
         Ok(Self {
             versions,
@@ -186,9 +191,9 @@ impl Engine {
         self.trees.has_backlog()
     }
 
-    /// The size of the memtables.
-    pub(super) fn memtable_bytes(&self) -> u64 {
-        self.trees.memtable_bytes()
+    /// How many times the memtables have the size at which they are sealed.
+    pub(super) fn memtable_fill(&self) -> u64 {
+        self.trees.memtable_bytes() / self.trees.memtable_bytes_max
     }
 
     /// Seals the memtables. fjall writes them to disk in the background.

@@ -18,7 +18,6 @@ use tokio::sync::Notify;
 use super::{
     OpenStore,
     engine::{Engine, write_failure},
-    trees::MEMTABLE_BYTES,
 };
 
 /// At this many times its size, the committer seals the memtable itself, because the task cannot
@@ -34,11 +33,11 @@ pub(super) struct RotationState {
 impl RotationState {
     /// Called after each batch.
     pub(super) fn written(&self, engine: &Engine) -> Result<(), fjall::Error> {
-        let bytes = engine.memtable_bytes();
-        if bytes >= OVERSIZE * MEMTABLE_BYTES {
+        let fill = engine.memtable_fill();
+        if fill >= OVERSIZE {
             return engine.rotate();
         }
-        if bytes >= MEMTABLE_BYTES {
+        if fill > 0 {
             self.wanted.notify_one();
         }
         Ok(())
@@ -59,7 +58,7 @@ pub(super) async fn run(shared: Arc<OpenStore>) {
         }
         let worker = shared.clone();
         let rotate = move || {
-            if worker.engine.memtable_bytes() >= MEMTABLE_BYTES {
+            if worker.engine.memtable_fill() > 0 {
                 worker.disk_work.run(|| worker.engine.rotate())?;
             }
             Ok(())

@@ -11,9 +11,6 @@ use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode
 
 use crate::key::KeyRange;
 
-/// The size at which the tables in memory are sealed (see `rotator`). Under load, some more wait to
-/// be written to disk.
-pub(super) const MEMTABLE_BYTES: u64 = 8 << 20;
 /// Records moved in one batch.
 const MOVE_MAX: usize = 10_000;
 
@@ -22,6 +19,7 @@ pub(super) struct Trees {
     pub(super) short_lived: Keyspace,
     /// Sorted and disjoint; none is empty.
     short_lived_ranges: Vec<KeyRange>,
+    pub(super) memtable_bytes_max: u64,
 }
 
 impl Trees {
@@ -29,11 +27,13 @@ impl Trees {
         database: &Database,
         options: impl Fn() -> KeyspaceCreateOptions,
         short_lived_ranges: &[KeyRange],
+        memtable_bytes_max: u64,
     ) -> Result<Self, fjall::Error> {
         let trees = Self {
             long_lived: database.keyspace("data", &options)?,
             short_lived: database.keyspace("short-lived", &options)?,
             short_lived_ranges: in_order(short_lived_ranges),
+            memtable_bytes_max,
         };
         trees.move_records(database)?;
         Ok(trees)
@@ -88,7 +88,7 @@ impl Trees {
         };
         is_behind(&self.long_lived)
             || is_behind(&self.short_lived)
-            || self.memtable_bytes() >= MEMTABLE_BYTES * 3 / 2
+            || self.memtable_bytes() >= self.memtable_bytes_max * 3 / 2
     }
 
     /// Waits while fjall's workers are far behind. Must be called before each batch. `commit` of
@@ -136,7 +136,7 @@ impl Trees {
                 }
                 self.wait_for_workers(database)?;
                 batch.commit()?;
-                if self.memtable_bytes() >= MEMTABLE_BYTES {
+                if self.memtable_bytes() >= self.memtable_bytes_max {
                     self.rotate()?;
                 }
             }
@@ -170,7 +170,8 @@ mod tests {
 
     fn open(path: &std::path::Path, ranges: &[KeyRange]) -> (Database, Trees) {
         let database = Database::builder(path).open().unwrap();
-        let trees = Trees::open(&database, KeyspaceCreateOptions::default, ranges).unwrap();
+        let trees =
+            Trees::open(&database, KeyspaceCreateOptions::default, ranges, 8 << 20).unwrap();
         (database, trees)
     }
 

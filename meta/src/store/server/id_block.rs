@@ -3,12 +3,13 @@
 //! bytes). So the store knows which inode ids it has had, whether or not their inodes still exist
 //! (ADR 0014).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key};
+use kv::{ReadMode, Transaction, key};
+use types::id::InodeId;
 
 use super::counters::number;
-use crate::{error::MetaError, store::bad_key};
+use crate::error::MetaError;
 
 pub(crate) const PREFIX: [u8; 4] = *b"IBLK";
 
@@ -54,19 +55,22 @@ pub async fn note(
     Ok(true)
 }
 
-/// All blocks with their counts.
-pub async fn load_all(txn: &mut dyn Transaction) -> Result<BTreeMap<u64, u64>, MetaError> {
+/// The counts of the blocks of these ids. An old store has too many blocks to read all.
+pub async fn load_of(
+    txn: &mut dyn Transaction,
+    ids: impl IntoIterator<Item = InodeId>,
+) -> Result<BTreeMap<u64, u64>, MetaError> {
+    let wanted = BTreeSet::from_iter(ids.into_iter().map(|id| id.in_block().0));
+    txn.prefetch(kv::Reads {
+        keys: wanted.iter().map(|it| key(*it)).collect(),
+        ranges: Vec::new(),
+    })
+    .await?;
     let mut blocks = BTreeMap::new();
-    let mut left = Some(KeyRange::prefix(&PREFIX));
-    while let Some(range) = left {
-        let page = txn.get_range(range.clone(), RangeOptions::default(), ReadMode::Snapshot);
-        let page = page.await?;
-        for (key, value) in &page.items {
-            let block = key.strip_prefix(&PREFIX).and_then(key::split_u64);
-            let (block, _) = block.ok_or_else(|| bad_key(key))?;
-            blocks.insert(block, number(key, value)?);
+    for block in wanted {
+        if let Some(value) = txn.get(&key(block), ReadMode::Snapshot).await? {
+            blocks.insert(block, number(&key(block), &value)?);
         }
-        left = page.rest(&range, false);
     }
     Ok(blocks)
 }
@@ -88,7 +92,14 @@ mod tests {
             assert_eq!(note(&mut *txn, 0x102, 0, 9).await, Ok(true));
         }
         assert_eq!(note(&mut *txn, 0x102, 7, 12).await, Ok(false));
-        assert_eq!(load_all(&mut *txn).await, Ok(BTreeMap::from([(0x102, 9)])));
+        assert_eq!(
+            load_of(
+                &mut *txn,
+                [0x101, 0x102].map(|it| InodeId(it * InodeId::BLOCK))
+            )
+            .await,
+            Ok(BTreeMap::from([(0x102, 9)]))
+        );
         assert_eq!(key(0x102), b"IBLK\0\0\0\0\0\0\x01\x02");
     }
 }

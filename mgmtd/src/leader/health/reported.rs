@@ -11,7 +11,7 @@ use types::{
     setting::Effect,
 };
 
-use super::{Judge, Kind, micros, some_of};
+use super::{Judge, Kind, MEMORY_LOW_PERCENT, MEMORY_REMEDY, micros, some_of};
 use crate::leader::lease::usual_and_slow;
 
 /// A server that has just started has not sent a report yet, so different releases count only after
@@ -168,6 +168,7 @@ impl Judge<'_> {
                 let movers = nodes.filter(|it| it.kind == NodeKind::Mover);
                 let has_live_mover = movers.map(|it| it.status == NodeStatus::Alive).max();
                 let remedy = match has_live_mover {
+                    _ if self.is_short_of_memory(node) => MEMORY_REMEDY,
                     Some(false) => {
                         "start a mover, which evicts the cached chunks of data sets; or remove files"
                     }
@@ -256,7 +257,9 @@ impl Judge<'_> {
     fn growth(&mut self) {
         for (node, details) in self.facts.details.iter() {
             let subject = format!("node {node}");
-            if let Some(percent @ 70..) = details.disks.iter().map(|it| it.memory_percent).max() {
+            if let Some(percent @ MEMORY_LOW_PERCENT..) =
+                details.disks.iter().map(|it| it.memory_percent).max()
+            {
                 let kind = if percent < MEMORY_PERCENT_MAX {
                     Kind::MemoryLow
                 } else {
@@ -265,8 +268,7 @@ impl Judge<'_> {
                 let text = format!(
                     "node {node} uses {percent} % of its memory for records, and its disks count as full from {MEMORY_PERCENT_MAX} %"
                 );
-                let remedy = "remove small files, add nodes, or restart it with more `memory_bytes` or a lower `chunk_cache_percent`";
-                self.add(kind, subject.clone(), text, remedy);
+                self.add(kind, subject.clone(), text, MEMORY_REMEDY);
             }
             if let Some(disk) = details.disks.iter().find(|it| it.is_scrub_late) {
                 let text = format!(

@@ -24,7 +24,7 @@ use super::{ChunkKey, Engine, Inner, ReadOut, ReadVersion};
 use crate::{
     blocks::checksums::append_block,
     checkpoint,
-    chunk_meta::{Detail, Version},
+    chunk_meta::{Detail, StoredSums, Version},
     device::FileId,
     error::EngineError,
     group::{BLOCK_BYTES, block_count, round_up},
@@ -39,6 +39,8 @@ pub use self::batch::{BatchRead, PlannedRead, Verify};
 /// another task has replaced the version, and the read is retried with the new version. This many
 /// retries in a row can only be caused by a fault.
 const LOOKUPS_MAX: usize = 64;
+
+static NO_SUMS: LazyLock<Arc<Detail>> = LazyLock::new(|| Arc::new(Detail::in_slot([])));
 
 impl Engine {
     /// Reads up to `length` bytes of one version, starting at `offset`. Returns fewer bytes when
@@ -106,7 +108,6 @@ impl Source {
     /// The source for a range, if that needs nothing from the record store. A whole chunk
     /// is compared with the checksum in its record (protocol GW3).
     fn at_hand(chunk: ChunkId, version: Arc<Version>, range: &Range<u32>) -> Option<Self> {
-        static NO_SUMS: LazyLock<Arc<Detail>> = LazyLock::new(|| Arc::new(Detail::in_slot([])));
         let is_whole = range.start == 0 && range.end >= version.head.length;
         let detail = match version.content.as_ref()?.detail.load_full() {
             Some(detail) => detail,
@@ -241,7 +242,10 @@ impl Inner {
         };
         let detail = match content.detail.load_full() {
             Some(detail) => Some(detail),
-            None => self.load_detail(key, version).await?,
+            None => match self.load_sums(vec![key]).await?.pop() {
+                Some(sums) => self.keep_sums(key, version, &sums)?,
+                None => None,
+            },
         };
         Ok(detail.map(|detail| Source {
             chunk: key.chunk,
@@ -250,30 +254,32 @@ impl Inner {
         }))
     }
 
-    /// Loads the checksums of a version from the store.
-    async fn load_detail(
+    /// Loads the checksums of some chunks from the store, on one thread.
+    async fn load_sums(&self, keys: Vec<ChunkKey>) -> Result<Vec<StoredSums>, EngineError> {
+        metrics::loaded_checksums(keys.len());
+        let (store, limit) = (self.store.clone(), self.store_limit);
+        let load = move || {
+            keys.into_iter()
+                .map(|key| checkpoint::load_sums(&*store, key))
+                .collect::<Result<_, _>>()
+        };
+        let reason = match self.env.timeout(limit, self.env.blocking(load)).await {
+            Ok(Ok(sums)) => return Ok(sums),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("the record store did not answer within {limit:?}"),
+        };
+        Err(self.health.fail(reason))
+    }
+
+    /// Gives a version its checksums. `None` if the store has those of a later one.
+    fn keep_sums(
         &self,
         key: ChunkKey,
-        version: &Arc<Version>,
+        version: &Version,
+        sums: &StoredSums,
     ) -> Result<Option<Arc<Detail>>, EngineError> {
         let Some(content) = &version.content else {
             return Ok(None);
-        };
-        metrics::loaded_checksums();
-        let store = self.store.clone();
-        let load = self
-            .env
-            .blocking(move || checkpoint::load_sums(&*store, key));
-        let sums = match self.env.timeout(self.store_limit, load).await {
-            Ok(Ok(sums)) => sums,
-            Ok(Err(error)) => return Err(self.health.fail(error.to_string())),
-            Err(_) => {
-                let reason = format!(
-                    "the record store did not answer within {:?}",
-                    self.store_limit
-                );
-                return Err(self.health.fail(reason));
-            }
         };
         let Some(stored) = sums.of(&version.head, content.slot.position()) else {
             return Ok(None);

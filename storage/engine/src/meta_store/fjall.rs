@@ -24,14 +24,17 @@ use std::{
 
 use async_trait::async_trait;
 use common::{env::Env, sync::Mutex};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, config::PartitioningPolicy};
+use fjall::{
+    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, PersistMode,
+    config::PartitioningPolicy,
+};
 use journal::{VERSION_KEY, Versions};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::{MetaStore, MetaStoreError, RecordChange};
 
 const KEYSPACE: &str = "records";
-/// The size at which a memtable is written to disk.
+/// The size at which a memtable is written to disk, unless the cache is very small.
 const MEMTABLE_BYTES: u64 = 4 << 20;
 /// The smallest limit that fjall accepts for its journals.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
@@ -60,6 +63,7 @@ struct Open {
     database: Database,
     records: Keyspace,
     versions: Arc<Versions>,
+    memtable_bytes: u64,
 }
 
 impl fmt::Debug for Inner {
@@ -149,6 +153,7 @@ impl Inner {
                  database,
                  records,
                  versions,
+                 memtable_bytes,
              }| {
                 let mut batch = database.batch().durability(Some(PersistMode::SyncData));
                 for (key, value) in changes {
@@ -165,6 +170,12 @@ impl Inner {
                 );
                 batch.commit().map_err(|error| error.to_string())?;
                 versions.synced(version);
+                // fjall would keep the limit with which the store was made.
+                if records.tree.active_memtable().size() > *memtable_bytes {
+                    records
+                        .rotate_memtable()
+                        .map_err(|error| error.to_string())?;
+                }
                 Ok(())
             },
         )
@@ -261,6 +272,7 @@ fn create(dir: &Path, path: &Path, cache_bytes: u64) -> Result<(), String> {
 fn open_database(path: &Path, cache_bytes: u64) -> Result<Open, String> {
     let open = || -> Result<Open, Box<dyn std::error::Error>> {
         let checked = journal::check(path)?;
+        let memtable_bytes = MEMTABLE_BYTES.min(4 * cache_bytes);
         let database = Database::builder(path)
             .cache_size(cache_bytes)
             .worker_threads(1)
@@ -271,7 +283,8 @@ fn open_database(path: &Path, cache_bytes: u64) -> Result<Open, String> {
         let in_parts = || PartitioningPolicy::new([false, true]);
         let options = || {
             KeyspaceCreateOptions::default()
-                .max_memtable_size(MEMTABLE_BYTES)
+                .max_memtable_size(u64::MAX)
+                .expect_point_read_hits(true)
                 .filter_block_partitioning_policy(in_parts())
                 .index_block_partitioning_policy(in_parts())
         };
@@ -281,6 +294,7 @@ fn open_database(path: &Path, cache_bytes: u64) -> Result<Open, String> {
             database,
             records,
             versions,
+            memtable_bytes,
         })
     };
     guarded(|| open().map_err(|error| error.to_string()))

@@ -173,7 +173,7 @@ impl DiskReads {
 
     fn add(&mut self, number: u16, target: &Arc<Target>, read: PlannedRead, pushed: usize) {
         self.parts.push((number, target.clone()));
-        self.cost += OPERATION_COST + u64::from(read.length());
+        self.cost += OPERATION_COST * read.operations() + u64::from(read.length());
         self.reads.push(read);
         self.pushed += pushed;
     }

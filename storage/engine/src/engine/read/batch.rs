@@ -10,12 +10,16 @@ use common::{
 };
 use types::{checksum::Checksum, version::ChunkVersion};
 
-use super::{ChunkKey, Engine, ReadVersion, Source, checksum_of_range};
+use super::{ChunkKey, Engine, NO_SUMS, ReadVersion, Source, checksum_of_range};
 use crate::{
     device::{DeviceRead, ReadResult, ReadTarget},
     error::EngineError,
     group::{BLOCK_BYTES, block_count},
 };
+
+/// Waking a thread costs more than loading the checksums of a chunk from a cache. But loads that
+/// need the disk should not all wait for each other.
+const LOADS_PER_THREAD: usize = 8;
 
 /// Which bytes the engine compares with their checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +36,8 @@ pub struct PlannedRead {
     source: Source,
     range: Range<u32>,
     into: Option<ForeignBuf>,
+    /// Set while its checksums are only in the record store.
+    unloaded: Option<ChunkKey>,
 }
 
 impl std::fmt::Debug for PlannedRead {
@@ -59,6 +65,11 @@ impl PlannedRead {
     /// How many bytes it returns.
     pub fn length(&self) -> u32 {
         self.range.end - self.range.start
+    }
+
+    /// The reads of the disk that it can need: one more if its checksums are not in memory.
+    pub fn operations(&self) -> u64 {
+        1 + u64::from(self.unloaded.is_some())
     }
 
     /// Lets the device write the bytes into memory of a client, if they are whole blocks. `lend`
@@ -120,7 +131,7 @@ impl PlannedRead {
 
 impl Engine {
     /// Finds up to `length` bytes of the committed version of a chunk. `None` if they do not exist,
-    /// if some of them are in the log, or if their checksums are not in memory.
+    /// or if some of them are in the log.
     pub fn plan_read(&self, key: ChunkKey, offset: u32, length: u32) -> Option<PlannedRead> {
         self.inner.health.check().ok()?;
         let version = self
@@ -129,11 +140,19 @@ impl Engine {
             .ok()?;
 
         let range = offset..offset.saturating_add(length).min(version.head.length);
-        let source = Source::at_hand(key.chunk, version, &range)?;
+        version.content.as_ref()?;
+        let at_hand = Source::at_hand(key.chunk, version.clone(), &range);
+        let unloaded = at_hand.is_none().then_some(key);
+        let source = at_hand.unwrap_or_else(|| Source {
+            chunk: key.chunk,
+            version,
+            detail: NO_SUMS.clone(),
+        });
         let read = PlannedRead {
             source,
             range,
             into: None,
+            unloaded,
         };
         let (blocks, detail) = (read.blocks(), &read.source.detail);
         let is_in_slot = !detail
@@ -144,8 +163,27 @@ impl Engine {
         (!read.range.is_empty() && is_in_slot).then_some(read)
     }
 
+    /// Loads the checksums that reads lack. `Engine::read` handles those for which it fails.
+    async fn load_for(&self, reads: &mut [PlannedRead]) {
+        let mut lacking =
+            Vec::from_iter(reads.iter_mut().filter_map(|it| Some((it.unloaded?, it))));
+        let mut loads = Vec::new();
+        for some in lacking.chunks(LOADS_PER_THREAD) {
+            loads.push(self.inner.load_sums(some.iter().map(|it| it.0).collect()));
+        }
+        let loaded = futures::future::try_join_all(loads)
+            .await
+            .unwrap_or_default();
+        for ((key, read), sums) in lacking.iter_mut().zip(loaded.iter().flatten()) {
+            if let Ok(Some(detail)) = self.inner.keep_sums(*key, &read.source.version, sums) {
+                (read.source.detail, read.unloaded) = (detail, None);
+            }
+        }
+    }
+
     /// Performs reads, and calls `done` for each in their order. It gets `None` for a read that
-    /// cannot use the memory of the client. The errors are `ChunkCorrupt` and `ReadFailed`.
+    /// cannot use the memory of the client, or whose checksums were replaced. The errors are
+    /// `ChunkCorrupt` and `ReadFailed`.
     pub async fn read_planned(
         &self,
         mut reads: Vec<PlannedRead>,
@@ -153,6 +191,9 @@ impl Engine {
         mut done: impl FnMut(Option<Result<BatchRead, EngineError>>),
     ) {
         let _step = trace::step("disk", Subject::None);
+        if reads.iter().any(|it| it.unloaded.is_some()) {
+            Box::pin(self.load_for(&mut reads)).await;
+        }
         let own = reads.iter().filter(|read| read.into.is_none());
         let (bytes, mut memory) = (own.map(PlannedRead::bytes_of_blocks).sum(), None);
         let requests = reads.iter_mut().map(|read| {
@@ -183,6 +224,7 @@ impl Engine {
         };
         for (read, result) in reads.into_iter().zip(results) {
             done(match result {
+                _ if read.unloaded.is_some() => None,
                 Ok(buf) => Some(read.finish(buf, verify)),
                 Err(error) if is_of_memory(&error) => None,
                 Err(error) => Some(Err(read.failed(&error))),
