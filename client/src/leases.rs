@@ -320,6 +320,14 @@ impl MetaLeases {
         }
     }
 
+    /// Whether what was asked for at `since` can never be valid again. `left` is also zero while a
+    /// term waits for its renewal.
+    pub fn is_outdated(&self, fact: &Fact, since: Since) -> bool {
+        let (state, own) = (self.state.lock(), slot(fact));
+        let notice = state.notices[own].max(state.notices[slot(&fact.lease())]);
+        state.changes[own] > since.changes || notice.max(state.term_began) > since.notices
+    }
+
     /// Whether another client may have changed this fact since `Since::notified` returned this
     /// number. False if this client has had no term since `began`: then it is not told of changes,
     /// and its reads must not wait for a metadata server that may be away.

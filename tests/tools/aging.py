@@ -95,6 +95,9 @@ def age(rounds, values):
             shutil.rmtree(top / f"cache/{number}", ignore_errors=True)
             figures = {"records": cluster.until_forgotten(3150), "seconds to start a node": start}
             for name in "storage-1", "meta-1", "mgmtd-1":
-                figures[f"MB on the disk of {name}"] = int(run("sh", "-c", f"du -sB1 {cluster.dir / name}; true").split()[0]) / 1e6
+                figures[f"MB on the disk of {name}"] = int(run("sh", "-c", f"du -sB1 --exclude=*.jnl {cluster.dir / name}; true").split()[0]) / 1e6
+            # fjall begins a new journal at 64 MB, and has no setting for that.
+            for name in "storage-1", "meta-1":
+                figures[f"MB of journals of {name}"] = sum(it.stat().st_blocks for it in (cluster.dir / name).rglob("*.jnl")) * 512 / 1e6
             yield figures | {f"MB of memory of {name}": cluster.memory(name) / 1e6 for name in ("storage-1", "meta-1", "mgmtd-1", "mount")}
         penstock("admin", "check", "--data")

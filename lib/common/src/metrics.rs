@@ -2,7 +2,7 @@
 //! (`http`) returns them in the text format of Prometheus. Each crate declares the names of its
 //! metrics once, in a file `metrics.rs`.
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 use crate::{counts::Count, sync::Mutex};
 
@@ -10,6 +10,13 @@ use crate::{counts::Count, sync::Mutex};
 const ALLOCATIONS: &str = "process_allocations_total";
 /// Readings of the clock, without those of the runtime.
 const CLOCK_READINGS: &str = "process_clock_readings_total";
+
+/// Without buckets the exporter makes summaries. They took 15 MB of each process, and cannot be
+/// added up across nodes.
+const SECOND_BUCKETS: [f64; 12] = [
+    3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0,
+];
+const COUNT_BUCKETS: [f64; 5] = [1.0, 4.0, 16.0, 64.0, 256.0];
 
 static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
 
@@ -22,7 +29,14 @@ pub fn install() -> PrometheusHandle {
     installed
         .get_or_insert_with(|| {
             PrometheusBuilder::new()
-                .install_recorder()
+                .set_buckets(&COUNT_BUCKETS)
+                .and_then(|it| {
+                    it.set_buckets_for_metric(
+                        Matcher::Suffix("_seconds".to_owned()),
+                        &SECOND_BUCKETS,
+                    )
+                })
+                .and_then(PrometheusBuilder::install_recorder)
                 .expect("nothing else in this process installs a recorder")
         })
         .clone()

@@ -550,3 +550,32 @@ async fn clients_that_read_more_than_the_table_holds_keep_their_terms() {
         }
     }
 }
+
+/// Checks protocol GW8.
+#[tokio::test(start_paused = true)]
+async fn clients_that_all_create_in_one_directory_keep_their_terms() {
+    for count in [200, 2000] {
+        let leases = &LeaseServer::new(&Env::seeded(1));
+        let (mut clients, left) = (Vec::new(), &std::cell::Cell::new(count));
+        for number in 0..count {
+            clients.push(Client::new(leases, ClientId(number)).await);
+        }
+        assert!(clients.iter().all(|it| it.reads(&name("config"))));
+        let all = clients.into_iter().map(|mut client| async move {
+            let (id, term, mut notices) = (client.id, client.last.term, 0);
+            let create = async {
+                drop(leases.change(author(id), vec![name(&id.to_string())]).await);
+                left.set(left.get() - 1);
+            };
+            let follow = async {
+                while left.get() > 0 {
+                    notices += client.poll().await.len();
+                }
+            };
+            futures::future::join(create, follow).await;
+            assert_eq!(client.last.term, term);
+            assert!((1..=65).contains(&notices), "{notices}");
+        });
+        futures::future::join_all(all).await;
+    }
+}

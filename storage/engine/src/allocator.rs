@@ -500,6 +500,10 @@ mod tests {
             assert_eq!(worth(counts), [] as [u32; 0], "{counts:?}");
         }
         assert_eq!(worth(&[128, 128]), [1]);
+        // One pass is enough after half of a disk was removed (protocol GW7).
+        for groups in [40, 400] {
+            assert_eq!(worth(&vec![128; groups]).len(), groups / 2);
+        }
         assert_eq!(worth(&[200, 57, 256]), [] as [u32; 0]);
         assert_eq!(worth(&[200, 56, 256]), [1]);
         assert_eq!(worth(&[60, 200, 50, 110, 0]), [2, 0]);

@@ -5,9 +5,10 @@ import os
 import random
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from aging import Measured, age, put_many
-from suite import IS_LONG, PROGRAM, penstock, put, status, until
+from suite import IS_LONG, PROGRAM, penstock, put, seconds, status, until
 
 REQUESTS = "net_requests_total"
 
@@ -29,6 +30,22 @@ def small_files():
             cluster.until_forgotten(3 * 16)
             print(f"{count} files: {(each := (asked() - before) / count):.3f} requests to remove each")
             assert 0 < each <= 0.2
+
+
+def garbage_at_full_speed():
+    """The queue holds the removals of a few seconds, however long the load lasts."""
+    with Measured(meta=dict(garbage_scan_ms=500)) as cluster, ThreadPoolExecutor(16) as pool:
+        def churn(number):
+            (file := cluster.mount / str(number)).write_bytes(b"data")
+            file.unlink()
+
+        for count in 1500, 15_000:
+            before = cluster.metric("meta", "garbage_done")
+            rate = count / seconds(list, pool.map(churn, range(count)))
+            left = count - (cluster.metric("meta", "garbage_done") - before)
+            print(f"{count} files at {rate:.0f} a second: {left:.0f} wait for the collector")
+            assert left < 5 * rate
+            until("the collector", lambda: cluster.metric("meta", "garbage_done") - before >= count, pause=0.5)
 
 
 def start_of_a_job():
@@ -116,4 +133,4 @@ def little_memory():
         put(cluster.mount / "new", (cluster.mount / "0").read_bytes())
 
 
-ALL = [old_cluster, small_files, start_of_a_job, sleeping_writer, revived_file, little_memory]
+ALL = [old_cluster, small_files, garbage_at_full_speed, start_of_a_job, sleeping_writer, revived_file, little_memory]

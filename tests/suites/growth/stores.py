@@ -144,7 +144,7 @@ def older_copy():
         world.stop_all()
         assert admin("backup", "create", world.dir / "backup", "--from-fdb", world.server)["problems"] == 0
         shutil.rmtree(world.server / "data")
-        penstock("admin", "backup", "restore", world.dir / "backup", "--to", world.server)
+        assert "backup continue" in penstock("admin", "backup", "restore", world.dir / "backup", "--to", world.server)
         assert not works("admin", "backup", "continue", world.server), "the prefix is not empty"
         world.configure("meta", fdb_prefix='"restored/"')
         penstock("admin", "backup", "continue", world.server)

@@ -26,7 +26,7 @@ fn rows(source: &TextFile) -> Vec<String> {
         if let Some((constant, name)) = constant {
             let name = name.trim_matches(['"', ';']);
             let kind = match source.text.contains(&format!("histogram!({constant}")) {
-                true => "summary",
+                true => "histogram",
                 false if name.ends_with("_total") => "counter",
                 false => "gauge",
             };

@@ -18,9 +18,8 @@ use types::{
 /// With more names, all of them are dropped. About 100 MB.
 const NAMES_MAX: usize = 1_000_000;
 
-/// Names that are gone are dropped after so many removals and renames, or one for every second name
-/// if that is more.
-const SWEEP_AFTER: usize = 16_384;
+/// Names that are gone are dropped when the table has doubled, and grown by so many more.
+const SWEEP_AFTER: usize = 4096;
 
 /// After so many lookups in a directory that needed a server, the client lists it (protocol LE11).
 /// Programs look for many names that do not exist, for example modules and libraries.
@@ -51,8 +50,8 @@ pub struct NameCache {
 #[derive(Debug, Default)]
 struct Table {
     count: usize,
-    /// Removals and renames since the last sweep.
-    removed: usize,
+    /// The count after the last sweep.
+    kept: usize,
     directories: HashMap<InodeId, Directory>,
 }
 
@@ -134,6 +133,8 @@ impl NameCache {
         let mut names = self.names.lock();
         if names.count >= NAMES_MAX {
             *names = Table::default();
+        } else if names.count >= 2 * names.kept + SWEEP_AFTER {
+            self.sweep(&mut names, directory);
         }
         let known = names.directories.entry(directory).or_default();
         if known.names.insert(name.into(), (inode, since)).is_none() {
@@ -246,41 +247,29 @@ impl NameCache {
         let fact = Fact::Name(directory, name.to_vec());
         let since = self.leases.changed_to(&fact, since);
         self.knows(Name::new(directory, name), inode, since);
-        if inode.is_none() {
-            self.count_removal();
-        }
     }
 
     /// Notes that a name was changed here, or may have been.
     pub(crate) fn changed(&self, Name { directory, name }: Name<'_>) {
         self.leases.changed(&Fact::Name(directory, name.to_vec()));
-        self.count_removal();
     }
 
-    fn count_removal(&self) {
-        let table = &mut *self.names.lock();
-        table.removed += 1;
-        if table.removed < SWEEP_AFTER.max(table.count / 2) {
-            return;
-        }
-        (table.removed, table.count) = (0, 0);
+    /// Drops missing and outdated names, and directories without names other than `in_use`.
+    fn sweep(&self, table: &mut Table, in_use: InodeId) {
+        table.count = 0;
         table.directories.retain(|id, known| {
-            let before = known.names.len();
             known.names.retain(|name, (inode, since)| {
-                inode.is_some()
-                    && !self
-                        .leases
-                        .left(&Fact::Name(*id, name.to_vec()), *since)
-                        .is_zero()
+                let fact = Fact::Name(*id, name.to_vec());
+                let is_outdated = |since| self.leases.is_outdated(&fact, since);
+                // Without its entry, a valid listing would say that the name does not exist.
+                inode.is_some() && !is_outdated(*since)
+                    || !known.complete_since.is_none_or(is_outdated)
             });
-            // A name that was dropped may exist.
-            if known.names.len() < before {
-                known.complete_since = None;
-                known.names.shrink_to_fit();
-            }
+            known.names.shrink_to_fit();
             table.count += known.names.len();
-            !known.names.is_empty()
+            !known.names.is_empty() || *id == in_use
         });
+        table.kept = table.count;
     }
 }
 
@@ -294,19 +283,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn removed_names_and_directories_are_dropped() {
-        for count in [SWEEP_AFTER, 10 * SWEEP_AFTER] {
+        for count in [2 * SWEEP_AFTER, 20 * SWEEP_AFTER] {
             let leases = MetaLeases::granted(&Env::seeded(1));
             let (names, since) = (NameCache::new(&leases), || leases.asks().cacheable());
             // An answer that a listing has overtaken.
             names.made(DIRECTORY, since());
             names.knows(Name::new(DIRECTORY, b"late"), None, leases.asks());
             for id in (10..).map(InodeId).take(count) {
-                names.knows(Name::new(DIRECTORY, b"stays"), Some(id), since());
-                names.changed_to(Name::new(id, b"gone"), None, since());
+                names.changed_to(Name::new(id, b"removed"), None, since());
+                names.knows(Name::new(id, b"evicted"), Some(id), since());
+                leases.notify(vec![Fact::Name(id, b"evicted".to_vec())]);
+                assert_eq!(names.find(DIRECTORY, b"late"), None);
             }
-            assert_eq!(names.find(DIRECTORY, b"late"), None);
             let table = names.names.lock();
-            assert_eq!((table.count, table.directories.len()), (1, 1));
+            assert!(table.count.max(table.directories.len()) < SWEEP_AFTER + 10);
         }
     }
 
