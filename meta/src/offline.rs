@@ -45,7 +45,7 @@ const COUNT_STEP: u64 = 1 << 20;
 /// FoundationDB returns 80,000 bytes at a time. They take about half of that on a server's disk.
 const PAGE_BYTES: u64 = 40_000;
 /// The time to copy and compare them, without the round trips.
-const PAGE_WORK: Duration = Duration::from_millis(4);
+const PAGE_WORK: Duration = Duration::from_millis(6);
 
 /// What `penstock` asks of the program that has the client of FoundationDB.
 #[derive(Clone, Debug, Serialize, Deserialize)]

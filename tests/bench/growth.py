@@ -53,9 +53,10 @@ def namespace(files=5_000_000):
         size = int(run("du", "-sB1", cluster.dir / "meta-1/data/kv").split()[0])
         cluster.restart(meta={"embedded.cache_bytes": size // 100})
         run("sh", "-c", f"sync; find {cluster.dir}/meta-* -type f -exec dd if={{}} iflag=nocache count=0 status=none ';'")
-        stat = seconds(lambda: [(top / f"{random.randrange(parts)}/{random.randrange(10_000)}").stat() for _ in range(5000)])
+        stats = lambda: [(top / f"{random.randrange(parts)}/{random.randrange(10_000)}").stat() for _ in range(5000)]
+        stat = seconds(stats)
         create = seconds(lambda: [(top / f"{random.randrange(parts)}/new{it}").touch() for it in range(5000)])
-        print(f"{files} files in {size / 1e6:.0f} MB: one thread makes {5000 / stat:.0f} random stats or {5000 / create:.0f} creates a second")
+        print(f"{files} files in {size / 1e6:.0f} MB: one thread makes {5000 / stat:.0f} random stats or {5000 / create:.0f} creates a second, and then {5000 / seconds(stats):.0f} stats")
         for name in "meta-1", "meta-2":
             memory = cluster.memory(name)
             cluster.dev("kill", name)

@@ -8,7 +8,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     fs::File,
-    io,
+    io::{self, Write as _},
     ops::Bound,
     os::unix::fs::FileExt as _,
     path::PathBuf,
@@ -214,7 +214,8 @@ impl<K: Stored + Ord + Copy, V: Stored> Pages<K, V> {
             && let Some(oldest) = self.loaded.pop_front()
             && let Err(error) = self.evict(oldest)
         {
-            tracing::warn!(%error, directory = %directory().display(), "cannot write a temporary file, so this needs more memory; TMPDIR chooses another directory");
+            // Commands have no log.
+            let _is_closed = writeln!(io::stderr(), "cannot write a temporary file in {}, so this needs more memory; TMPDIR chooses another directory: {error}", directory().display()).is_err();
             self.loaded_max = usize::MAX;
         }
         self.loaded.push_back(page);

@@ -102,12 +102,12 @@ def moves():
                 world.configure("meta", fdb_prefix='"second/"')
             world.finish_despite_kills(*words)
             world.refuses(refusal)
+            assert not works("admin", "namespace", "check", world.server)
             world.configure("meta", kv=kv)
             world.start_all()
             assert world.content() == before
         world.stop_all()
         assert not works("admin", *to_fdb, world.server), "the prefix is not empty"
-        assert not works("admin", "namespace", "check", world.server)
         world.configure("meta", fdb_prefix='"third/"')
         world.settings.write_text("away 1\n")
         assert not works("admin", *to_fdb, world.server), "FoundationDB is away"

@@ -59,7 +59,17 @@ pub(crate) fn run(verb: &NamespaceVerb, json: bool) -> anyhow::Result<()> {
     let (dir, to) = match verb {
         NamespaceVerb::Move { dir, to, .. } => (dir, to),
         NamespaceVerb::Check { dir } => {
-            run_job(config_of(dir)?, Job::Check)?;
+            let config = config_of(dir)?;
+            ensure!(
+                !matches!(config.kv, KvKind::Fdb),
+                "this server uses FoundationDB already"
+            );
+            ensure!(
+                config.data.join("kv").is_dir(),
+                "{} has no store that this user can read",
+                config.data.display()
+            );
+            run_job(config, Job::Check)?;
             return if json {
                 out::json(&serde_json::json!({ "can_move": true }))
             } else {
