@@ -66,6 +66,8 @@ pub struct MgmtdConfig {
     pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,
+    /// The number of events that are kept for `penstock admin events`, up to 2000.
+    pub events_kept: usize,
     /// Timing of the manager group.
     pub raft: RaftTimes,
     /// What the manager does by itself, and when.
@@ -121,6 +123,7 @@ impl Default for MgmtdConfig {
             margin_ms: 500,
             last_serving_wait_ms: 30_000,
             client_session_ms: 60_000,
+            events_kept: 2000,
             raft: RaftTimes::default(),
             jobs: JobSettings::default(),
         }

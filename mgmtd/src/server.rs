@@ -283,6 +283,7 @@ impl Parts {
             self.create_cluster(&mut starting, cluster, members);
         }
         starting.report(self.reports(endpoint));
+        self.manager.events.lock().kept = Some(config.events_kept);
         self.start_tasks(&mut starting, state);
         Ok(starting)
     }

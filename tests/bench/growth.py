@@ -75,7 +75,7 @@ def aged(rounds=20):
     print(f"| | round 2 | round {rounds // 2} | round {rounds} | ratio |\n| --- | --- | --- | --- | --- |")
     for name in figures[0]:
         first, middle, last = (figures[it - 1][name] for it in (2, rounds // 2, rounds))
-        print(f"| {name} | {first:.1f} | {middle:.1f} | {last:.1f} | {last / first:.2f} |")
+        print(f"| {name} | {first:.3f} | {middle:.3f} | {last:.3f} | {last / first:.2f} |")
 
 
 def removal(names=160_000):

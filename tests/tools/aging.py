@@ -67,11 +67,11 @@ def put_many(directory, count, size):
 
 def age(rounds, values):
     """Each round writes and removes half of what the disks hold, and restarts one node. Yields its figures."""
-    # Caches and logs have to be full after a round, and the allocator must return what is free.
-    os.environ["MIMALLOC_PURGE_DELAY"] = "0"
+    # Caches and logs have to be full after a round, and the allocators must return what is free.
+    os.environ.update(MIMALLOC_PURGE_DELAY="0", MALLOC_MMAP_THRESHOLD_="32768")
     storage = dict(forget_seconds=1, capacity_bytes=128 << 20, memory_bytes=4 << 20, buffer_bytes=0)
     meta = {"cleanup_delay_s": 1, "garbage_scan_ms": 500, "chunk_size": 65536, "embedded.log_bytes": 1 << 20, "embedded.cache_bytes": 1 << 20}
-    with Measured(storage=storage, meta=meta, mgmtd={"raft.snapshot_entries": 4}) as cluster:
+    with Measured(storage=storage, meta=meta, mgmtd={"raft.snapshot_entries": 4, "events_kept": 8}) as cluster:
         top, data = cluster.mount, os.urandom(8 << 20)
         penstock("admin", "chain", "create", "--code", "2+1", "--table", 2, "--count", 2)
         put_many(top / "stays", 1000, 1000)
@@ -84,7 +84,11 @@ def age(rounds, values):
                 put(top / f"run/{rank}", data)
             penstock("snapshot", "create", top / "run", "step")
             put(top / "run/0", data[::-1])
-            put_many(top / f"cache/{number}", values, (16 << 20) // values)
+            # A store grows and shrinks with each merge, so its size is a mean.
+            sizes = []
+            for part in range(20):
+                put_many(top / f"cache/{number}/{part}", values // 20, (16 << 20) // values)
+                sizes.append(run("sh", "-c", f"cd {cluster.dir}; du -sB1 --exclude=*.jnl storage-1 meta-1 mgmtd-1 2>/dev/null; true").split()[::2])
             cluster.dev("kill", "storage-3")
             assert (top / "run/.snapshots/step/0").read_bytes() == data == (top / "coded/weights").read_bytes()
             for file in (top / "run").iterdir():
@@ -94,8 +98,8 @@ def age(rounds, values):
             (top / "coded/weights").unlink()
             shutil.rmtree(top / f"cache/{number}", ignore_errors=True)
             figures = {"records": cluster.until_forgotten(3150), "seconds to start a node": start}
-            for name in "storage-1", "meta-1", "mgmtd-1":
-                figures[f"MB on the disk of {name}"] = int(run("sh", "-c", f"du -sB1 --exclude=*.jnl {cluster.dir / name}; true").split()[0]) / 1e6
+            for name, samples in zip(("storage-1", "meta-1", "mgmtd-1"), zip(*sizes)):
+                figures[f"MB on the disk of {name}"] = sum(map(int, samples)) / len(samples) / 1e6
             # fjall begins a new journal at 64 MB, and has no setting for that.
             for name in "storage-1", "meta-1":
                 figures[f"MB of journals of {name}"] = sum(it.stat().st_blocks for it in (cluster.dir / name).rglob("*.jnl")) * 512 / 1e6

@@ -35,6 +35,8 @@ const JOB: &str = "job";
 pub(crate) struct Events {
     /// Oldest first.
     all: VecDeque<Event>,
+    /// The setting `events_kept`.
+    pub(crate) kept: Option<usize>,
     /// The checks that have not ended, by kind and subject, and when this leader has seen them
     /// last.
     open: BTreeMap<(String, String), Instant>,
@@ -79,7 +81,7 @@ impl Events {
             .into_iter()
             .for_each(clean);
         self.all.push_back(event);
-        if self.all.len() > EVENTS_MAX {
+        while self.all.len() > self.kept.unwrap_or(EVENTS_MAX).clamp(1, EVENTS_MAX) {
             self.all.pop_front();
         }
     }
