@@ -135,6 +135,13 @@ fn replace_by(program: &Path, args: &ServeArgs) -> anyhow::Result<()> {
 async fn serve<R: role::Role>(env: &Env, config: R, settings: Settings<R>) -> anyhow::Result<()> {
     let (filter, format) = config.logging();
     start_logging(filter, format)?;
+    // Aligned buffers come from glibc, whose heap they fragment: a metadata server grew with each
+    // image that it wrote. Mappings of their own are returned when they are freed (mallopt(3)).
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes no pointers, and only changes where later allocations come from.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 10)
+    };
     Ok(role::run(env, config, settings).await?)
 }
 

@@ -67,8 +67,8 @@ def put_many(directory, count, size):
 
 def age(rounds, values):
     """Each round writes and removes half of what the disks hold, and restarts one node. Yields its figures."""
-    # Caches and logs have to be full after a round, and the allocators must return what is free.
-    os.environ.update(MIMALLOC_PURGE_DELAY="0", MALLOC_MMAP_THRESHOLD_="32768")
+    # Caches and logs have to be full after a round, and the allocator must return what is free.
+    os.environ["MIMALLOC_PURGE_DELAY"] = "0"
     storage = dict(forget_seconds=1, capacity_bytes=128 << 20, memory_bytes=4 << 20, buffer_bytes=0)
     meta = {"cleanup_delay_s": 1, "garbage_scan_ms": 500, "chunk_size": 65536, "embedded.log_bytes": 1 << 20, "embedded.cache_bytes": 1 << 20}
     with Measured(storage=storage, meta=meta, mgmtd={"raft.snapshot_entries": 4, "events_kept": 8}) as cluster:

@@ -27,6 +27,8 @@ use super::free_space;
 
 /// How many other positions are considered when the next one is flawed.
 const CANDIDATES: usize = 16;
+/// Each is from another part of the table. `permutation` shuffles up to so many.
+const PARTS_MAX: u32 = 64;
 /// How many chains of a file are judged. Wider files are rare, and include good and bad chains
 /// anyway.
 const JUDGED_CHAINS: usize = 16;
@@ -216,7 +218,10 @@ impl Judge<'_> {
     fn best_base(&self, next: u32, count: u32, seed: u64) -> u32 {
         let mut best = (self.flaws(next), next);
         if best.0 > 0 {
-            for base in permutation(!seed, count).into_iter().take(CANDIDATES) {
+            let parts = count.min(PARTS_MAX);
+            for part in permutation(!seed, parts).into_iter().take(CANDIDATES) {
+                let (first, end) = (part * count / parts, (part + 1) * count / parts);
+                let base = first + u32::try_from(seed % u64::from(end - first)).unwrap_or(0);
                 let flaws = self.flaws(base);
                 if flaws < best.0 {
                     best = (flaws, base);

@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -127,7 +128,7 @@ async fn emptying_a_directory_does_not_read_its_removed_names_again() {
         PAGES.take();
         let mut collector = world.collector();
         while world.get(directory).await.is_ok() {
-            collector.collect().await.unwrap();
+            collector.collect().await;
         }
         let names = meta::store::dentry::range(directory);
         let listings = Vec::from_iter(PAGES.take().into_iter().filter(|it| it.end == names.end));

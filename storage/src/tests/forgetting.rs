@@ -198,9 +198,22 @@ async fn the_only_copy_of_a_horizon_is_repaired_from_memory() {
     write(&cluster, 10..12).await;
     remove(&cluster, 10..12).await;
     super::damage::rot(&cluster, 1, ChunkId::HORIZON).await;
-    let mut scrubber = super::scrubbing::scrubber(&cluster, 1);
-    super::scrubbing::rounds(&cluster, &mut scrubber, 1).await;
-    assert_eq!(scrubber.total().repaired, 1);
+    let (target, engine) = (cluster.target(1), cluster.engine(1));
+    let damage = async || {
+        engine
+            .scrub_chunk(target.key(ChunkId::HORIZON))
+            .await
+            .unwrap()
+    };
+    let found = damage().await.unwrap().into();
+    cluster
+        .node(1)
+        .node
+        .report_damage(&target, ChunkId::HORIZON, &found);
+    cluster
+        .wait("the repair", || !target.is_damaged(ChunkId::HORIZON))
+        .await;
+    assert_eq!(damage().await, None);
     assert_eq!(
         cluster.write(1, of(11), 0, b"late").await.unwrap_err().code,
         StatusCode::Sealed

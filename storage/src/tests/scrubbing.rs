@@ -14,7 +14,7 @@ use crate::background::scrub::Scrubber;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-pub(super) fn scrubber(cluster: &Cluster, id: u64) -> Scrubber {
+fn scrubber(cluster: &Cluster, id: u64) -> Scrubber {
     let node = cluster.node(id).node.clone();
     let disk = node.disks()[0].clone();
     Scrubber::new(node, &disk, 14 * DAY)
@@ -22,7 +22,7 @@ pub(super) fn scrubber(cluster: &Cluster, id: u64) -> Scrubber {
 
 /// Takes steps without their pauses, until this many rounds have ended and no chunk waits for its
 /// repair.
-pub(super) async fn rounds(cluster: &Cluster, scrubber: &mut Scrubber, count: u64) {
+async fn rounds(cluster: &Cluster, scrubber: &mut Scrubber, count: u64) {
     let deadline = cluster.env.now() + Duration::from_secs(20);
     loop {
         let next = scrubber.step().await;

@@ -3,7 +3,7 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 21] = [
+const UNSAFE_ALLOWED: [&str; 22] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",
@@ -20,6 +20,7 @@ const UNSAFE_ALLOWED: [&str; 21] = [
     // A command for /dev/fuse.
     "fuse/session/src/device.rs",
     "cli/src/filesets/ioctl.rs",
+    "cli/src/serve.rs",
     // The interface to C libraries: calls to FoundationDB's library, and a substitute for it.
     "meta/kv/fdb/src/client/network.rs",
     "tests/fdb/",
