@@ -94,7 +94,7 @@ fn start_logging(file: Option<&Path>) -> anyhow::Result<()> {
     let Some(path) = file else {
         return serve::start_logging(FILTER, LogFormat::Text);
     };
-    let file = LogFile::open(path);
+    let file = LogFile::open(&std::path::absolute(path)?);
     let file = file.with_context(|| format!("cannot open the log {}", path.display()))?;
     logging::init_file(FILTER, file)
         .map_err(|error| Usage(format!("PENSTOCK_LOG is not a log filter: {error}")).into())

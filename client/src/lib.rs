@@ -38,8 +38,9 @@ pub use crate::{
     origin::{Appended, Origin, Origins, unique_id},
     requester::{Departure, Departures, Requester},
     storage::{
-        AppendRecord, BegunUpdate, Found, Layers, RangeRead, RangeWritten, ReadRange, Reads,
-        ReplicaChoice, StorageClient, StorageOptions, WriteRange, Writes, is_outdated, join,
+        AppendRecord, BegunUpdate, Content, Found, Layers, RangeRead, RangeWritten, ReadRange,
+        ReadTarget, Reads, ReplicaChoice, StorageClient, StorageOptions, WriteRange, Writes,
+        is_outdated, join,
     },
     stripe::check_end,
     tree::{FileBelow, files_below},

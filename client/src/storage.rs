@@ -10,6 +10,7 @@
 mod batch_limit;
 mod begun;
 mod channel;
+mod content;
 mod encode;
 mod fetch;
 mod hedge;
@@ -64,6 +65,7 @@ use crate::{
 
 pub use self::{
     begun::{AppendRecord, BegunUpdate},
+    content::{Content, ReadTarget},
     layers::{Layers, is_outdated},
     read::{Found, RangeRead, ReadRange, Reads, join},
     target_choice::ReplicaChoice,

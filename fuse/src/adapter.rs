@@ -16,6 +16,7 @@ mod handler;
 mod interrupts;
 mod names;
 mod replies;
+mod small_reads;
 
 use std::{
     future::Future,
@@ -158,6 +159,7 @@ pub(crate) struct Adapter {
     runtime: Handle,
     groups: GroupCache,
     checks: PassedChecks,
+    small_reads: small_reads::SmallReads,
     deferred: Arc<DeferredErrors>,
     background_max: u16,
     locks: LockScope,
@@ -176,6 +178,7 @@ impl Adapter {
             runtime: Handle::current(),
             groups: GroupCache::default(),
             checks: PassedChecks::default(),
+            small_reads: small_reads::SmallReads::new(options.requests_max),
             background_max: options.background_max,
             locks: options.locks,
             departures: Arc::default(),

@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use client::{Client, Reply, Since};
 use common::{buf::RegisteredBuf, env::Env, shutdown::ShutdownSignal};
-use files::{Cache, FileSystem, HandleId, ListContent, Listing, OnConflict};
+use files::{Cache, FileSystem, Freshness, HandleId, ListContent, Listing, OnConflict, ReadInto};
 use handover::Word as _;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
@@ -102,6 +102,9 @@ impl Core {
         files.limit_read_ahead((options.prefetch_mib as usize) << 20);
         if options.close == CloseWait::Always || options.is_synchronous {
             files.sync_on_close();
+        }
+        if options.is_dirsync {
+            files.sync_attributes();
         }
         let users = if options.allows_others() {
             Users::All
@@ -352,11 +355,17 @@ impl Core {
             self.files.settle(handle).await?;
         }
         // A program can set O_DIRECT after it has opened the file.
-        if flags & libc::O_DIRECT != 0 || self.cache.is_direct(handle) {
-            self.files.read(handle, offset, length).await
+        let is_direct = flags & libc::O_DIRECT != 0 || self.cache.is_direct(handle);
+        let freshness = if is_direct {
+            Freshness::Current
         } else {
-            self.files.read_for_cache(handle, offset, length).await
-        }
+            Freshness::Cached
+        };
+        Ok(self
+            .files
+            .read(handle, offset, ReadInto::Buffer(length, freshness))
+            .await?
+            .bytes)
     }
 
     pub(crate) fn open_dir(&self, identity: &Identity, inode: InodeId) -> HandleId {
@@ -441,20 +450,16 @@ impl Core {
         name: &[u8],
     ) -> Result<Vec<u8>, Status> {
         let is_acl = Acls::is_one(name);
-        let is_missing = self.files.cache().valid(inode, |known, _| {
-            if is_acl {
-                known.acls.is_empty()
-            } else {
-                // The file layer supports no others in the namespace `system`.
-                !name.starts_with(b"system.") && !known.has_extras()
-            }
-        });
+
         let none = || {
             let message = format!("inode {inode} does not have this attribute");
             Status::new(StatusCode::NoAttribute, message)
         };
-        if is_missing == Some(true) || is_virtual(inode) {
+        if is_virtual(inode) {
             return Err(none());
+        }
+        if let Some(value) = self.files.cached_xattr(inode, name) {
+            return value.ok_or_else(none);
         }
         let value = self.files.get_xattr(identity, inode, name).await;
         match &value {
@@ -479,8 +484,7 @@ impl Core {
         identity: &Identity,
         inode: InodeId,
     ) -> Result<Vec<Vec<u8>>, Status> {
-        let has_none = |known: &Inode, _| known.acls.is_empty() && !known.has_extras();
-        if self.files.cache().valid(inode, has_none) == Some(true) || is_virtual(inode) {
+        if self.files.lacks_xattrs(inode) || is_virtual(inode) {
             return Ok(Vec::new());
         }
         self.files.list_xattrs(identity, inode).await

@@ -26,6 +26,8 @@ pub struct MountOptions {
     pub close: CloseWait,
     /// Whether writes and changes of attributes are durable when their system call returns.
     pub is_synchronous: bool,
+    /// Changes of attributes are durable when they return, as those of names always are.
+    pub is_dirsync: bool,
     /// The mount has leases, so that names and attributes are cached.
     pub cache: bool,
     /// Threads that take requests from the kernel; 0 chooses by the number of processors.
@@ -87,11 +89,12 @@ impl Default for MountOptions {
             locks: LockScope::Cluster,
             close: CloseWait::ForOthers,
             is_synchronous: false,
+            is_dirsync: false,
             cache: true,
             threads: 0,
             background_max: 128,
             requests_max: 512,
-            readahead_kib: 4096,
+            readahead_kib: 512,
             prefetch_mib: 128,
             poll_us: -1,
             ring_threads: 0,
@@ -192,7 +195,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 30] = [
     (
         "dirsync",
         None,
-        "no effect: each change of names is durable when it returns",
+        "changes of attributes are durable when they return, as those of names always are",
     ),
     ("async", None, "the opposite of `sync` (default)"),
     (
@@ -228,7 +231,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 30] = [
     (
         "readahead",
         Some("KiB"),
-        "how far the kernel reads ahead for sequential readers (4096)",
+        "how far the kernel reads ahead, also around a page fault (512)",
     ),
     (
         "prefetch",
@@ -332,7 +335,7 @@ impl MountOptions {
             "local_locks" => self.locks = LockScope::Mount,
             "sync_on_close" => self.close = CloseWait::Always,
             "sync" => self.is_synchronous = true,
-            "dirsync" => {}
+            "dirsync" => self.is_dirsync = true,
             "hard" => self.soft = None,
             "async" => self.is_synchronous = false,
             _ => {}

@@ -177,7 +177,7 @@ pub(crate) fn recorded_as<M: Operation>(request: &M::Request) -> Option<u16> {
 
 /// Does what precedes every operation. Returns the encoded response if the request has taken effect
 /// before. Otherwise checks that the grant of the client allows the request.
-async fn prepare(
+pub(crate) async fn prepare(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     recorded_as: Option<u16>,

@@ -9,6 +9,7 @@ pub mod duty;
 mod failures;
 pub mod inode_ids;
 mod inspection;
+mod journal;
 mod leasing;
 mod lock_waits;
 pub mod merge;

@@ -119,6 +119,7 @@ async fn round(outside: &Outside, server: &meta::Running) -> [[u64; 2]; 2] {
             session,
             length: None,
             keeps_removed: false,
+            edits: Vec::new(),
         });
     });
     let creates = creates.await;

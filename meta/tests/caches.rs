@@ -283,6 +283,7 @@ async fn a_file_that_cannot_fit_pushes_out_nothing_and_goes_itself() {
             session: Some(session),
             length: Some(report(length * MIB, &large)),
             durable: false,
+            edits: Vec::new(),
         };
         world.run::<Sync>(request).await.unwrap();
         world.trim().await;

@@ -145,6 +145,7 @@ async fn operations_that_only_read_conflict_with_nothing() {
         session: None,
         length: None,
         durable: true,
+        edits: Vec::new(),
     };
     assert_eq!(sets::<Sync>(&world, sync).await, nothing);
 }
@@ -383,6 +384,7 @@ async fn open_close_and_sync_touch_the_file_and_their_session() {
         session: Some(id),
         length: Some(report(7, &file)),
         durable: false,
+        edits: Vec::new(),
     };
     let file_key = inode::key(file.id);
     expect(
@@ -398,6 +400,7 @@ async fn open_close_and_sync_touch_the_file_and_their_session() {
         session: id,
         length: None,
         keeps_removed: false,
+        edits: Vec::new(),
     };
     let mark = unreported::key(file.id);
     let reads: [&[u8]; 3] = [&file_key, &own, &mark];

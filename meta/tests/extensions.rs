@@ -29,7 +29,8 @@ async fn a_tag_that_may_be_ignored_survives_changes() {
         world.truncate(file.id, 10).await.unwrap();
         let after = world.get(file.id).await.unwrap();
         assert_eq!(after.length(), 10);
-        assert_eq!((&after.rare, after.layout()), (&file.rare, file.layout()));
+        assert_eq!(after.rare.extensions, file.rare.extensions);
+        assert_eq!(after.layout(), file.layout());
     }
 }
 

@@ -124,7 +124,6 @@ fn file_cases(subject: &Subject) -> Vec<Case> {
         ask_chains: false,
         count_holes: false,
         modified: Modified::Now,
-        attributes: None,
     });
     let inode = subject.file;
     let xattr = || XattrRequest {
@@ -152,6 +151,7 @@ fn file_cases(subject: &Subject) -> Vec<Case> {
             session: Some(subject.session),
             length: report,
             durable: true,
+            edits: Vec::new(),
         }),
         Case::of::<SetAttr>(SetAttrRequest {
             inode,
@@ -171,6 +171,7 @@ fn file_cases(subject: &Subject) -> Vec<Case> {
             session: subject.session,
             length: report,
             keeps_removed: false,
+            edits: Vec::new(),
         }),
         Case::of::<SetXattr>(SetXattrRequest {
             inode,

@@ -141,6 +141,7 @@ async fn a_late_copy_of_a_report_undoes_nothing() {
         session: None,
         length: Some(report(100, &file)),
         durable: false,
+        edits: Vec::new(),
     };
     let caller = world.caller(&Identity::root());
     let namespace = world.namespace();

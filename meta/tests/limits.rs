@@ -532,6 +532,7 @@ async fn holes_count_for_no_quota_and_no_cache() {
             session: Some(one),
             length: write((1 << 32) + 100),
             durable: true,
+            edits: Vec::new(),
         };
         world.run::<Sync>(fsync).await.unwrap();
         // A cache counts a file when it is closed.

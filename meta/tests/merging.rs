@@ -33,6 +33,7 @@ fn sync(inode: InodeId, session: SessionId, length: LengthReport) -> SyncRequest
         session: Some(session),
         length: Some(length),
         durable: false,
+        edits: Vec::new(),
     }
 }
 
@@ -128,6 +129,7 @@ async fn a_cancelled_request_does_not_delay_others() {
             session: *session,
             length: None,
             keeps_removed: false,
+            edits: Vec::new(),
         };
         Box::pin(world.change::<Close>(request))
     };

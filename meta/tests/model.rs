@@ -412,6 +412,7 @@ impl Run {
             session: Some(session),
             length: Some(report(end, &writer.seen)),
             durable: false,
+            edits: Vec::new(),
         };
         match self.world.change::<Sync>(request).await {
             Ok(inode) => {

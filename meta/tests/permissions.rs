@@ -246,6 +246,7 @@ async fn writing_and_chown_clear_the_set_id_bits() {
         session,
         length: Some(report(3, &opened)),
         keeps_removed: false,
+        edits: Vec::new(),
     };
     let closed = world
         .run_as::<types::rpc::meta::Close>(&alice, close)

@@ -50,7 +50,6 @@ pub(crate) fn publish(
             ask_chains: false,
             count_holes: false,
             modified: Modified::Now,
-            attributes: None,
         },
         parent,
         name: name.into(),

@@ -222,6 +222,7 @@ async fn a_server_registers_serves_and_keeps_what_it_acknowledged() {
         session: None,
         length: None,
         durable: true,
+        edits: Vec::new(),
     };
     outside.ask::<Sync>(&server, fsync).await.unwrap();
     let space = outside.ask::<StatFs>(&server, ()).await.unwrap();

@@ -9,8 +9,8 @@ use types::{
     rpc::{
         Caller,
         meta::{
-            AttrChange, Close, CloseRequest, LengthReport, Open, OpenRequest, Run, RunRequest,
-            Sync, SyncRequest,
+            AttrChange, Close, CloseRequest, Edit, EditChange, JournalEntry, LengthReport, Open,
+            OpenRequest, Run, RunRequest, SetAttr, Sync, SyncRequest,
         },
     },
     status::{Status, StatusCode},
@@ -19,7 +19,7 @@ use types::{
 
 use crate::{
     check::{check, scan},
-    support::{CLIENT, ROOT, World, create, report, set_attr, truncate_version},
+    support::{CLIENT, ROOT, World, create, report, set_attr, truncate_version, user},
 };
 
 async fn sync(
@@ -33,6 +33,7 @@ async fn sync(
         session: Some(session),
         length: Some(length),
         durable: false,
+        edits: Vec::new(),
     };
     world.change::<Sync>(request).await
 }
@@ -58,7 +59,7 @@ async fn reports_raise_the_length_and_never_lower_it() {
 }
 
 #[tokio::test]
-async fn several_sessions_end_with_one_request_or_none_of_them() {
+async fn several_sessions_end_with_one_request() {
     let world = World::new().await;
     let mut requests = Vec::new();
     for name in ["a", "b", "c"] {
@@ -69,9 +70,10 @@ async fn several_sessions_end_with_one_request_or_none_of_them() {
             session,
             length: Some(report(7, &opened)),
             keeps_removed: false,
+            edits: Vec::new(),
         });
     }
-    // Twice the same file, or one that does not exist. Then nothing ends.
+    // Twice the same file, or one that does not exist. These are left out.
     let (session, _) = world.open(requests[0].inode).await.unwrap();
     let again = CloseRequest {
         session,
@@ -82,17 +84,64 @@ async fn several_sessions_end_with_one_request_or_none_of_them() {
         inode: InodeId(1 << 40),
         ..again.clone()
     };
-    for other in [&again, &unknown] {
-        let both = [requests[0].clone(), other.clone()];
-        assert_eq!(world.close_all(&both).await, None);
-    }
-    assert_eq!(scan(&*world.kv, b"INOS").await.len(), 4);
-    for requests in [&requests, &vec![again]] {
-        let closed = world.close_all(requests).await.unwrap();
-        assert!(closed.iter().all(|inode| inode.length() == 7));
-    }
-    assert_eq!(scan(&*world.kv, b"INOS").await.len(), 0);
+    requests.insert(1, unknown);
+    requests.push(again);
+    let entries = Vec::from_iter(requests.into_iter().map(JournalEntry::Close));
+    assert_eq!(
+        world
+            .batch(&world.caller(&Identity::root()), &entries)
+            .await,
+        [true, false, true, true, false]
+    );
+    assert_eq!(world.lookup(ROOT, "c").await.unwrap().length(), 7);
+    assert_eq!(scan(&*world.kv, b"INOS").await.len(), 1);
     check(&*world.kv).await;
+}
+
+/// The version in the inode decides, also for a request with a new id (protocol JN3).
+#[tokio::test]
+async fn an_edit_runs_once_and_only_for_the_owner_and_never_after_a_later_change() {
+    let (world, root) = (World::new().await, Identity::root());
+    let (session, file) = world.open(world.file(ROOT, "a").await.id).await.unwrap();
+    let chmod = |mode| AttrChange {
+        mode: Some(mode),
+        ..AttrChange::default()
+    };
+    let entry = |file: &Inode, mode| {
+        [JournalEntry::Report(SyncRequest {
+            inode: file.id,
+            session: Some(session),
+            length: Some(report(0, file)),
+            durable: false,
+            edits: vec![Edit::new(
+                file,
+                EditChange::Attributes(chmod(mode)),
+                world.env.wall().0,
+            )],
+        })]
+    };
+    let mode_after = async |who: &Identity, entry: &[JournalEntry]| {
+        assert_eq!(world.batch(&world.caller(who), entry).await, [true]);
+        world.get(file.id).await.unwrap().mode
+    };
+    let first = entry(&file, 0o777);
+    assert_eq!(mode_after(&user(7), &first).await, file.mode);
+    assert_eq!(mode_after(&Identity::of_client(), &first).await, file.mode);
+    assert_eq!(mode_after(&root, &entry(&file, 0o4777)).await, file.mode);
+    assert_eq!(mode_after(&root, &first).await, 0o777);
+    let second = entry(&world.get(file.id).await.unwrap(), 0o666);
+    world
+        .run::<SetAttr>(set_attr(file.id, chmod(0o777)))
+        .await
+        .unwrap();
+    assert_eq!(mode_after(&root, &second).await, 0o777);
+    let third = entry(&world.get(file.id).await.unwrap(), 0o700);
+    assert_eq!(mode_after(&root, &third).await, 0o700);
+    assert_eq!(mode_after(&root, &first).await, 0o700);
+    let caller = world.caller(&root);
+    for is_new in [true, false] {
+        assert_eq!(world.batch(&caller, &first).await, [is_new]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,6 +183,7 @@ async fn a_removed_file_keeps_its_session_until_the_last_close() {
             session,
             length: Some(report(7, &opened)),
             keeps_removed: true,
+            edits: Vec::new(),
         };
         let closed = world.change::<Close>(request).await.unwrap();
         assert_eq!((closed.length(), closed.nlink), (7, u32::from(has_name)));
@@ -223,7 +273,6 @@ async fn holes_are_counted_when_a_writer_reports_that_they_changed() {
     let changed = LengthReport {
         count_holes: true,
         modified: Modified::Now,
-        attributes: None,
         ..report(5, &opened)
     };
     world.chunks.write(file.id, &layout, 1000);
@@ -236,6 +285,7 @@ async fn holes_are_counted_when_a_writer_reports_that_they_changed() {
         session: Some(session),
         length: Some(changed),
         durable: true,
+        edits: Vec::new(),
     };
     let synced = world.run::<Sync>(request).await.unwrap();
     assert_eq!(synced.used(), 1000);
@@ -265,7 +315,6 @@ async fn requests_do_not_wait_for_an_unavailable_chain_to_count_holes() {
     let changed = LengthReport {
         count_holes: true,
         modified: Modified::Now,
-        attributes: None,
         ..report(100, &opened)
     };
     let synced = sync(&world, file.id, session, changed).await.unwrap();
@@ -385,6 +434,7 @@ async fn fsync_waits_for_the_store_and_works_on_directories() {
         session: None,
         length: None,
         durable: true,
+        edits: Vec::new(),
     };
     let synced = world
         .namespace()

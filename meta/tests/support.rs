@@ -42,9 +42,9 @@ use types::{
         Caller,
         meta::{
             AttrChange, Close, CloseRequest, Create, CreateReply, CreateRequest, GetAttr,
-            InodeRequest, LengthReport, Lookup, MakeNodeRequest, Mkdir, MkdirRequest, NameRequest,
-            Open, OpenRequest, ReadDir, ReadDirReply, ReadDirRequest, Rename, RenameMode,
-            RenameRequest, SetAttrRequest, Unlink, UnlinkRequest,
+            InodeRequest, JournalEntry, LengthReport, Lookup, MakeNodeRequest, Mkdir, MkdirRequest,
+            NameRequest, Open, OpenRequest, ReadDir, ReadDirReply, ReadDirRequest, Rename,
+            RenameMode, RenameRequest, SetAttrRequest, Unlink, UnlinkRequest,
         },
         mgmtd::{DiskSpace, DiskTimes, SpaceReply},
     },
@@ -399,14 +399,12 @@ impl World {
         result.await.map_err(code)
     }
 
-    /// Ends sessions with one request.
-    pub(crate) async fn close_all(&self, requests: &[CloseRequest]) -> Option<Vec<Inode>> {
-        let caller = &self.caller(&Identity::root());
-        self.with_retries(|namespace| async move {
-            let deadline = self.deadline();
-            namespace.close_all(caller, deadline, requests).await
-        })
-        .await
+    /// Runs a batch of the journal. Returns which entries have run.
+    pub(crate) async fn batch(&self, caller: &Caller, entries: &[JournalEntry]) -> Vec<bool> {
+        let ran = self.with_retries(|namespace| async move {
+            namespace.run_batch(caller, self.deadline(), entries).await
+        });
+        ran.await.unwrap().iter().map(Option::is_some).collect()
     }
 
     pub(crate) async fn mkdir(&self, parent: InodeId, name: &str) -> InodeId {
@@ -515,6 +513,7 @@ impl World {
             session,
             length,
             keeps_removed: false,
+            edits: Vec::new(),
         })
         .await
     }
@@ -684,7 +683,6 @@ pub(crate) fn report(end: u64, inode: &Inode) -> LengthReport {
         ask_chains: false,
         count_holes: false,
         modified: Modified::Now,
-        attributes: None,
     }
 }
 

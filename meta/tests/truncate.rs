@@ -245,6 +245,7 @@ async fn the_version_seen_while_a_truncate_is_under_way_is_refused_afterwards() 
         session: Some(session),
         length: Some(report(3 * CHUNK, &seen)),
         durable: false,
+        edits: Vec::new(),
     };
     let result = world.run::<types::rpc::meta::Sync>(sync).await;
     assert_eq!(result, Err(StatusCode::TruncateVersionMismatch));

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, Found};
+use client::{Client, Content, Found};
 use common::{buf::SharedBuf, env::Instant, sync::Mutex};
 use net::Incoming;
 use tokio::sync::watch;
@@ -294,7 +294,7 @@ impl Fetches {
         // Most chunks do not exist, so little is read first.
         for length in [1, range.end - range.start] {
             let buf = buffers.allocate(usize::try_from(length).ok()?);
-            let read = storage.read(file.inode, &file.layout, range.start, buf);
+            let read = storage.read(Content::Chunks(file.inode, &file.layout), range.start, buf);
             let (found, buf) = read.await;
             match found {
                 Ok(Found::All | Found::Short) => {}

@@ -224,6 +224,7 @@ async fn start(
         files,
         memory,
         after_s: config.upload_after_s,
+        markers: config.upload_markers.clone(),
     };
     starting.start(UploadWorker {
         tools,

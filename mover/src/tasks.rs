@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use client::Content;
 use common::{env::Instant, sync::Mutex};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use net::Incoming;
@@ -274,7 +275,6 @@ impl Tasks {
                 ask_chains: false,
                 count_holes: false,
                 modified: Modified::Now,
-                attributes: None,
             },
             parent: known.parent,
             name: key.rsplit('/').next().unwrap_or_default().into(),
@@ -296,6 +296,7 @@ impl Tasks {
                 session,
                 length: None,
                 keeps_removed: false,
+                edits: Vec::new(),
             })
             .await?;
         }
@@ -324,7 +325,11 @@ impl Tasks {
                 let before = fetched.load(Ordering::Relaxed);
                 (read, buf) = client
                     .storage
-                    .read_or_fetch(original.id, from, start, buf)
+                    .read(
+                        Content::Object(original.id, from, &Default::default()),
+                        start,
+                        buf,
+                    )
                     .await;
                 match read {
                     Ok(_) => break,

@@ -58,6 +58,8 @@ pub(crate) struct Uploads {
     pub(crate) memory: Arc<Memory>,
     /// A file is finished when it was not changed for this many seconds.
     pub(crate) after_s: u64,
+    /// See `MoverConfig::upload_markers`.
+    pub(crate) markers: Vec<String>,
 }
 
 /// The worker.
@@ -268,7 +270,7 @@ impl Uploads {
             });
         }
         shown.waiting = pending.len() as u64;
-        Plan::new(pending)
+        Plan::new(pending, &self.markers)
     }
 
     /// Uploads the files of a plan, and notes what has become of them.

@@ -67,15 +67,16 @@ def namespace(files=5_000_000):
         print(f"  check takes {time.monotonic() - began:.0f} s and {usage.ru_maxrss / 1e3:.0f} MB ({1024 * usage.ru_maxrss / files:.0f} B a file)")
 
 
-def aged(rounds=20):
+def aged(rounds=20, warm_up=10):
+    """The pages of the allocator and some caches of libraries have no settings, and need several rounds to fill."""
     figures = []
-    for one in age(rounds, 4000):
+    for one in age(warm_up + rounds, 4000):
         figures.append(one)
-        print(f"round {len(figures)}:", *(f"{it:.2f}" for it in one.values()), flush=True)
-    print(f"| | round 2 | round {rounds // 2} | round {rounds} | ratio |\n| --- | --- | --- | --- | --- |")
+        print(f"round {len(figures) - warm_up}:", *(f"{it:.2f}" for it in one.values()), flush=True)
+    print(f"| | second round of the warm-up | round 2 | round {rounds} | ratio |\n| --- | --- | --- | --- | --- |")
     for name in figures[0]:
-        first, middle, last = (figures[it - 1][name] for it in (2, rounds // 2, rounds))
-        print(f"| {name} | {first:.3f} | {middle:.3f} | {last:.3f} | {last / first:.2f} |")
+        cold, first, last = (figures[it][name] for it in (1, warm_up + 1, -1))
+        print(f"| {name} | {cold:.2f} | {first:.2f} | {last:.2f} | {last / first:.2f} |")
 
 
 def removal(names=160_000):

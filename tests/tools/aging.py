@@ -9,6 +9,8 @@ from urllib.request import urlopen
 
 from suite import Cluster, penstock, put, run, seconds, until
 
+ROLES = "storage-1", "meta-1", "mgmtd-1", "mount"
+
 
 class Measured(Cluster):
     """A cluster that later commands use. `settings` has those of each role."""
@@ -85,10 +87,11 @@ def age(rounds, values):
             penstock("snapshot", "create", top / "run", "step")
             put(top / "run/0", data[::-1])
             # A store grows and shrinks with each merge, so its size is a mean.
-            sizes = []
+            sizes, memory = [], []
             for part in range(20):
                 put_many(top / f"cache/{number}/{part}", values // 20, (16 << 20) // values)
                 sizes.append(run("sh", "-c", f"cd {cluster.dir}; du -sB1 --exclude=*.jnl storage-1 meta-1 mgmtd-1 2>/dev/null; true").split()[::2])
+                memory.append([cluster.memory(name) / 1e6 for name in ROLES])
             cluster.dev("kill", "storage-3")
             assert (top / "run/.snapshots/step/0").read_bytes() == data == (top / "coded/weights").read_bytes()
             for file in (top / "run").iterdir():
@@ -98,10 +101,11 @@ def age(rounds, values):
             (top / "coded/weights").unlink()
             shutil.rmtree(top / f"cache/{number}", ignore_errors=True)
             figures = {"records": cluster.until_forgotten(3150), "seconds to start a node": start}
-            for name, samples in zip(("storage-1", "meta-1", "mgmtd-1"), zip(*sizes)):
+            for name, samples in zip(ROLES, zip(*sizes)):
                 figures[f"MB on the disk of {name}"] = sum(map(int, samples)) / len(samples) / 1e6
             # fjall begins a new journal at 64 MB, and has no setting for that.
             for name in "storage-1", "meta-1":
                 figures[f"MB of journals of {name}"] = sum(it.stat().st_blocks for it in (cluster.dir / name).rglob("*.jnl")) * 512 / 1e6
-            yield figures | {f"MB of memory of {name}": cluster.memory(name) / 1e6 for name in ("storage-1", "meta-1", "mgmtd-1", "mount")}
+            figures |= {f"MB of memory of {name}, mean under load": sum(it) / len(it) for name, it in zip(ROLES, zip(*memory))}
+            yield figures | {f"MB of memory of {name}, at rest": cluster.memory(name) / 1e6 for name in ROLES}
         penstock("admin", "check", "--data")

@@ -172,7 +172,7 @@ def script(name, *arguments):
 
 def prepare():
     """Installs what the suites need, and builds the program unless PENSTOCK_BIN names it."""
-    script("packages", "fusermount3:fuse3", "ps:procps", "unshare:util-linux", "mkfs.ext4:e2fsprogs", "ip:iproute2", f"{PYTHON}:python3")
+    script("packages", "fusermount3:fuse3", "ps:procps", "unshare:util-linux", "fincore:util-linux-extra", "mkfs.ext4:e2fsprogs", "ip:iproute2", f"{PYTHON}:python3")
     if "PENSTOCK_BIN" not in os.environ:
         script("build", "penstock", "penstock-mover", "penstock-meta-fdb", "penstock-fdb-substitute")
     os.environ["PENSTOCK_BIN"] = PROGRAM

@@ -6,7 +6,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use client::StorageClient;
+use client::{Content, StorageClient};
 use common::buf::{BufPool, RegisteredBuf};
 use measure::{
     Failure, LARGE_BYTES,
@@ -49,7 +49,9 @@ impl Work for Reader {
         let offset = random_offset(self.file.chunks, self.length, &mut self.random);
         let buf = self.buf.take().ok_or("an earlier read failed")?;
         let (storage, layout) = (&self.file.storage, &self.file.layout);
-        let (result, buf) = storage.read(self.file.inode, layout, offset, buf).await;
+        let (result, buf) = storage
+            .read(Content::Chunks(self.file.inode, layout), offset, buf)
+            .await;
         result?;
         self.buf = Some(buf);
         Ok(true)

@@ -68,7 +68,7 @@ async fn use_files(files: &FileSystem) -> Result<(), Box<dyn Error>> {
 
     let inode = files.lookup(&user, files.top(), b"hello.txt").await?.value;
     let file = files.open(&user, inode.id, Access::Read).await?.handle;
-    let text = files.read(file, 0, 4096).await?;
+    let text = files.read(file, 0, 4096).await?.bytes;
     files.close(file);
     print!(
         "{}",

@@ -47,7 +47,7 @@ async fn print(files: &FileSystem, paths: Vec<OsString>) -> Result<(), Box<dyn E
         offset: *offset,
         into,
     });
-    let results = files.read_ranges(ranges.collect()).await;
+    let results = files.read_ranges(ranges.collect(), None).await;
     for (((_, offset, path), bytes), read) in wanted.iter().zip(memory).zip(results) {
         let bytes = u128::from_be_bytes(bytes);
         // At the end of a file there may be fewer bytes.

@@ -10,7 +10,7 @@
 //!
 //! Locks, taken in this order: the table of inodes, the state of a file, the leases.
 
-pub(crate) mod deferred;
+pub(crate) mod edits;
 pub(crate) mod inode;
 mod names;
 pub(crate) mod record;
@@ -23,15 +23,16 @@ use std::{
 };
 
 use client::{MetaLeases, Reply, Since};
-use common::sync::Mutex;
+use common::{collect::shrink_sparse, sync::Mutex};
 use handover::Handover;
 use types::{dentry::Name, id::InodeId, inode::Inode, lease::Fact};
 
-pub(crate) use self::names::{LISTED_MAX, Names};
 use self::{
     inode::{Attributes, InodeState},
     record::SharedState,
 };
+
+pub(crate) use self::names::{LISTED_MAX, Names};
 pub use self::{
     names::NameCache,
     tenant::{Scope, Tenant},
@@ -108,6 +109,7 @@ impl Table {
         }) = self.entries.get(&inode)
         {
             self.entries.remove(&inode);
+            shrink_sparse(&mut self.entries);
         }
     }
 }

@@ -15,7 +15,11 @@ use std::{
 };
 
 use common::{env::Instant, sync::Mutex};
-use futures::{StreamExt as _, future::join_all, stream};
+use futures::{
+    StreamExt as _,
+    future::{join_all, pending, select},
+    stream,
+};
 use types::{
     id::InodeId,
     rpc::meta::{Close, CloseRequest},
@@ -26,8 +30,8 @@ use crate::{
     cache::inode::{ContentStamp, InodeState},
     context::Context,
     locks::Locks,
-    reports::{Durable, Reports, check_attributes},
-    sessions::{Sessions, batches::Together},
+    reports::{Reports, Urgency, check_edits},
+    sessions::Sessions,
     tables::{
         closings::Closing,
         handles::{FileHandle, Writer},
@@ -46,8 +50,9 @@ type ClosedHandle = (Arc<FileHandle>, Instant, Closing);
 /// For how long closed files are gathered. A program writes several small files in this time.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// For how long they wait for each other's data, whose chain may be away.
-const DATA_WAIT_MAX: Duration = Duration::from_millis(20);
+/// For how long they keep their write leases after that, while their data is sent. Many programs
+/// set the attributes of a file just after they have closed it (protocol JN1).
+const LINGER: Duration = Duration::from_millis(50);
 
 /// A handle that was opened longer ago keeps its session until it is closed.
 const SHORT_USE: Duration = Duration::from_secs(1);
@@ -64,6 +69,8 @@ pub(crate) struct Closes {
     closed: Closed,
     /// Whether a close may return before the chains have the data.
     pub(crate) may_be_early: AtomicBool,
+    /// Whether changes of attributes may return before they are committed.
+    pub(crate) may_edit: AtomicBool,
 }
 
 impl Closes {
@@ -84,6 +91,7 @@ impl Closes {
             locks: locks.clone(),
             closed: Closed::default(),
             may_be_early: AtomicBool::new(true),
+            may_edit: AtomicBool::new(true),
         })
     }
 
@@ -107,41 +115,39 @@ impl Closes {
         }
     }
 
-    /// Waits for more closes, and then for the data of all, so that one commit ends their sessions.
+    /// Waits for more closes, and sends the data of all, so that one commit ends their sessions.
     /// It holds no lock meanwhile, so other operations on these files do not wait.
     async fn gather(&self, hurried: impl Future<Output = ()>) -> Vec<ClosedHandle> {
         let (env, mut hurried) = (self.ctx.env(), pin!(hurried));
-        let is_hurried = env.timeout(GATHER, &mut hurried).await.is_ok();
+        let mut is_hurried = env.timeout(GATHER, &mut hurried).await.is_ok();
         let closed = std::mem::take(&mut *self.closed.0.lock());
         if !is_hurried {
             let written = closed
                 .iter()
                 .map(|(handle, ..)| self.writes.written_back(&handle.file));
-            tokio::select! {
-                biased;
-                _ = join_all(written) => {}
-                () = hurried => {}
-                () = env.sleep(DATA_WAIT_MAX) => {}
-            }
+            let sending = async {
+                join_all(written).await;
+                pending::<()>().await;
+            };
+            is_hurried = env
+                .timeout(LINGER, select(hurried, pin!(sending)))
+                .await
+                .is_ok();
+        }
+        if is_hurried {
+            self.ctx.journal.hurry.notify_one();
         }
         closed
     }
 
     async fn close_together(&self, closed: Vec<ClosedHandle>) {
-        let together = &Together::default();
-        let is_one = closed.len() == 1;
-        let closes =
-            stream::iter(closed).for_each_concurrent(None, |(handle, at, closing)| async move {
+        stream::iter(closed)
+            .for_each_concurrent(None, |(handle, at, closing)| async move {
                 // In a box, because there can be many.
-                Box::pin(self.close_handle(handle, at, Some(together))).await;
+                Box::pin(self.close_handle(handle, at, Urgency::Background)).await;
                 drop(closing);
-            });
-        tokio::select! {
-            // First, so that all that are ready are in one request.
-            biased;
-            () = closes => {}
-            () = self.sessions.end_together(together, is_one) => {}
-        }
+            })
+            .await;
     }
 
     /// Whether a close need not wait for the chains: if another client wants to use the file, the
@@ -153,13 +159,12 @@ impl Closes {
     }
 
     /// Ends a handle that a program has closed at `closed`: waits for its writes, reports them,
-    /// ends its session, and releases the file. With `together`, other sessions can end with the
-    /// same request.
+    /// ends its session, and releases the file.
     pub(crate) async fn close_handle(
         &self,
         handle: Arc<FileHandle>,
         closed: Instant,
-        together: Option<&Together>,
+        urgency: Urgency,
     ) {
         let (file, identity) = (&handle.file, &handle.identity);
         // A write that ended after the last report would be acknowledged although its length is
@@ -175,13 +180,15 @@ impl Closes {
             let unsure = file.draft().is_some_and(|draft| draft.report.ask_chains);
             // If other clients still write, the end of this session does not make the metadata
             // server ask the chains.
-            if unsure && let Err(status) = Box::pin(self.reports.report(file, Durable::No)).await {
+            if unsure
+                && let Err(status) = Box::pin(self.reports.report(file, Urgency::Awaited)).await
+            {
                 tracing::debug!(inode = file.inode.0, %status, "the close reports the length");
             }
-            let reported = Some((&**file, together));
-            let ended = self
-                .sessions
-                .end_session(identity, file.inode, session, reported);
+
+            let ended =
+                self.sessions
+                    .end_session(identity, file.inode, session, Some(file), urgency);
             ended.await;
             file.state.apply(|it| it.remove_session(session));
             let content = file.state.get(InodeState::leased_content);
@@ -197,7 +204,7 @@ impl Closes {
         }
         if let Some(session) = handle.runs {
             self.sessions
-                .end_session(identity, file.inode, session, None)
+                .end_session(identity, file.inode, session, None, urgency)
                 .await;
         }
         if handle.can_write {
@@ -205,7 +212,7 @@ impl Closes {
         }
         for HeldSession { id, kept } in self.ctx.files.release(file.inode) {
             self.sessions
-                .end_session(identity, file.inode, id, None)
+                .end_session(identity, file.inode, id, None, urgency)
                 .await;
             drop(kept);
             if file.has_offered_hold.load(Ordering::Relaxed) {
@@ -227,7 +234,7 @@ impl Closes {
     pub(crate) fn close_later(self: &Arc<Self>, handle: Arc<FileHandle>) {
         let (this, now) = (self.clone(), self.ctx.env().now());
         self.ctx.start_closing(handle.file.inode, async move {
-            this.close_handle(handle, now, None).await;
+            this.close_handle(handle, now, Urgency::Awaited).await;
         });
     }
 
@@ -276,6 +283,7 @@ impl Closes {
             session,
             length: Some(draft.report),
             keeps_removed: true,
+            edits: draft.edits.clone(),
         };
         handle.set_writer(&mut writer, Writer::Ending(session));
         file.state.apply(|it| it.return_lease(self.ctx.env().now()));
@@ -289,14 +297,18 @@ impl Closes {
                 handle.set_writer(&mut writer, Writer::Open(session));
                 return Ok(());
             }
-            Err(status) => return Err(status),
+            Err(status) => {
+                // The server may have ended the session.
+                file.state.apply(InodeState::lease_returned);
+                return Err(status);
+            }
         };
         file.state.apply(InodeState::lease_returned);
         if inode.nlink == 0 {
             // The server keeps the session.
             handle.set_writer(&mut writer, Writer::Open(session));
         }
-        check_attributes(&self.ctx, &draft, &inode);
+        check_edits(&self.ctx, file, &draft, &inode);
         file.state.apply(|it| it.reported(&draft, &inode));
         if inode.nlink > 0 {
             handle.set_writer(&mut writer, Writer::Resting);

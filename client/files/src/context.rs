@@ -46,6 +46,7 @@ use crate::{
         closings::{Closing, Closings},
         data_sets::Uses,
         handles::{Access, FileHandle, FileRecord, HandleId, Handles, Writer, WriterState},
+        journal::Journal,
         just_written::JustWritten,
         lock_table::LockTable,
         open_file::{HeldSession, OpenFile, OpenFiles, SessionRecord},
@@ -78,6 +79,7 @@ pub(crate) struct Context {
     pub(crate) background: Background,
     pub(crate) recently_closed: RecentInodes,
     pub(crate) closings: Arc<Closings>,
+    pub(crate) journal: Journal,
     pub(crate) removals: Arc<Removals>,
     pub(crate) errors: WriteErrors,
     pub(crate) resuming: Resuming,
@@ -131,6 +133,7 @@ impl Context {
             background: Background::default(),
             recently_closed: RecentInodes::default(),
             closings: Arc::default(),
+            journal: Journal::default(),
             removals: Arc::default(),
             errors: WriteErrors::new(&client.handover),
             resuming: Resuming::default(),
@@ -340,6 +343,11 @@ impl Context {
         &self,
         file: &'a OpenFile,
     ) -> Result<MutexGuard<'a, ()>, Status> {
+        if let Ok(guard) = file.exchange.try_lock() {
+            return Ok(guard);
+        }
+        // The earlier request may be waiting for others to share its commit.
+        self.journal.hurry.notify_one();
         operation::wait(self.env(), file.exchange.lock()).await
     }
 

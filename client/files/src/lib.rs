@@ -21,7 +21,7 @@
 //!     let inode = found.inode.ok_or("there is no such file")?;
 //!     let file = files.open(&user, inode.id, Access::Read).await?.handle;
 //!     // `None` if the file is empty.
-//!     let start = files.read(file, 0, 4096).await?;
+//!     let start = files.read(file, 0, 4096).await?.bytes;
 //!     println!("{:?}", start.as_deref());
 //!     files.close(file);
 //!     files.disconnect().await;
@@ -91,7 +91,6 @@ use crate::{
 
 pub use client::{Asker, Departures, Requester};
 
-pub use self::ops::read::batch::{BatchRead, BatchResult, Landed, ReadBatch};
 pub use self::{
     cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
     errno::errno,
@@ -117,6 +116,13 @@ pub use self::{
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
     },
     takeover::Resumed,
+};
+pub use self::{
+    ops::read::{
+        Landed, Read, ReadInto,
+        batch::{BatchRead, BatchResult, ReadBatch},
+    },
+    read::Freshness,
 };
 
 /// The default number of operations of one user that run at the same time. It applies separately to
@@ -356,10 +362,16 @@ impl FileSystem {
     /// From now on, each close of a file waits until the chains have its data, also if only this
     /// client uses the file.
     pub fn sync_on_close(&self) {
+        self.sync_attributes();
         self.parts
             .closes
             .may_be_early
             .store(false, Ordering::Relaxed);
+    }
+
+    /// From now on, each change of attributes is committed before it returns.
+    pub fn sync_attributes(&self) {
+        self.parts.closes.may_edit.store(false, Ordering::Relaxed);
     }
 
     /// Runs `work` as one operation: all its requests to servers share one time limit of 60 s, and

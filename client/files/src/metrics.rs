@@ -10,6 +10,9 @@ const READ_AHEAD: &str = "client_read_ahead_bytes_total";
 const FAILED_REPORTS: &str = "client_failed_length_reports_total";
 /// Memory of data that programs have written and that is not on the chains yet.
 const BUFFERED: &str = "client_buffered_bytes";
+/// Requests to metadata servers for which programs on a mount have waited, by reason: the method,
+/// or `journal` for earlier changes of attributes.
+const AWAITED: &str = "client_awaited_requests_total";
 
 pub(crate) fn fetched(count: usize) {
     static FETCHED: LazyLock<Counter> = LazyLock::new(|| counter!(READ_AHEAD, "use" => "fetched"));
@@ -28,4 +31,10 @@ pub(crate) fn buffered_bytes(count: usize) {
 
 pub(crate) fn failed_report() {
     counter!(FAILED_REPORTS).increment(1);
+}
+
+pub(crate) fn awaited(reason: &'static str) {
+    if client::Requester::current().program.is_some() {
+        counter!(AWAITED, "reason" => reason).increment(1);
+    }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use client::Found;
 use common::buf::RegisteredBuf;
+use futures::future::BoxFuture;
 use types::status::{Status, StatusCode};
 
 use crate::{
@@ -55,10 +56,14 @@ impl Attempt {
 
 /// How old the bytes may be that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Freshness {
+pub enum Freshness {
     /// They are on the chains after the read has begun.
     Current,
-    /// They may have been read ahead.
+    /// As `Current`. If the range goes beyond the end that is known here, the metadata server is
+    /// asked for the length first, because another client may have appended to the file.
+    UpToEnd,
+    /// They may have been read ahead, up to a second ago, for a [`PageCache`](crate::PageCache).
+    /// What other clients wrote before the file was opened or locked here is always seen.
     Cached,
 }
 
@@ -93,24 +98,40 @@ impl Reads {
         })
     }
 
-    pub(crate) async fn read_file(
+    pub(crate) fn read_file(
         &self,
         handle: HandleId,
         offset: u64,
         length: u32,
         freshness: Freshness,
-    ) -> Result<(Option<RegisteredBuf>, Found), Status> {
-        let handle = self.ctx.handles.file(handle)?;
-        let file = &handle.file;
-        let has_appended = file.buffer.lock().appended_end().is_some();
-        if has_appended && offset + u64::from(length) > file.length() {
-            Box::pin(self.writes.write_back(file)).await?;
+    ) -> BoxFuture<'_, Result<(Option<RegisteredBuf>, Found), Status>> {
+        Box::pin(async move {
+            let handle = self.ctx.handles.file(handle)?;
+            let file = &handle.file;
+            if freshness == Freshness::UpToEnd
+                && offset.saturating_add(length.into()) > file.length()
+            {
+                self.refresh(&handle).await?;
+            }
+            let has_appended = file.buffer.lock().appended_end().is_some();
+            if has_appended && offset + u64::from(length) > file.length() {
+                Box::pin(self.writes.write_back(file)).await?;
+            }
+            let mut read = self.attempt(&handle, offset, length, freshness).await?;
+            if read.is_suspect {
+                read = Box::pin(self.read_again(&handle, offset, length, read)).await?;
+            }
+            Ok((read.buf, read.found))
+        })
+    }
+
+    /// Asks for the length of a file.
+    async fn refresh(&self, handle: &FileHandle) -> Result<(), Status> {
+        match Box::pin(self.ctx.fetch(&handle.identity, &handle.file)).await {
+            // Otherwise the file was removed, and is kept as it was.
+            Err(status) if status.code != StatusCode::Stale => Err(status),
+            _ => Ok(()),
         }
-        let mut read = self.attempt(&handle, offset, length, freshness).await?;
-        if read.is_suspect {
-            read = Box::pin(self.read_again(&handle, offset, length, read)).await?;
-        }
-        Ok((read.buf, read.found))
     }
 
     /// Finds out whether the missing bytes of an attempt are lost. They may also have been a hole
@@ -214,12 +235,7 @@ impl Reads {
         } else if file.was_changed(self.ctx.leases(), began) {
             // Another client may have cut the file, and a third one may be writing it again. Bytes
             // behind the end are not in the file before their length was reported.
-            match Box::pin(self.ctx.fetch(&handle.identity, file)).await {
-                Ok(_) => {}
-                // The file was removed, and is kept as it was.
-                Err(status) if status.code == StatusCode::Stale => {}
-                Err(status) => return Err(status),
-            }
+            self.refresh(handle).await?;
         }
         buf.truncate(left(file, offset));
         if let Some((bytes, parts)) = buffered {

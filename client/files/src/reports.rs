@@ -1,12 +1,15 @@
 //! Reports of the lengths of open files to the metadata server (protocol L3). Requests about one
 //! file are sent one after the other.
 
+mod journal;
+
 use std::sync::Arc;
 
+use common::sync::Mutex;
 use types::{
     id::{InodeId, SessionId},
     inode::{Inode, Modified},
-    rpc::meta::{LengthReport, Sync, SyncRequest},
+    rpc::meta::{JournalEntry, LengthReport, Sync, SyncRequest},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -21,11 +24,14 @@ use crate::{
 /// How many times a report is sent again at most because another client has truncated the file.
 const TRUNCATES_MAX: u32 = 16;
 
-/// Whether a program waits for the report in fsync. The metadata server then counts holes later.
+/// Who waits for a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Durable {
-    Yes,
-    No,
+pub(crate) enum Urgency {
+    /// A program in fsync. The metadata server then counts holes later.
+    Fsync,
+    Awaited,
+    /// No program, so it can share a commit with others.
+    Background,
 }
 
 /// Reports the lengths of open files to the metadata server, with one request at a time for each
@@ -33,46 +39,28 @@ pub(crate) enum Durable {
 #[derive(Debug)]
 pub(crate) struct Reports {
     ctx: Arc<Context>,
+    queue: Arc<Mutex<Vec<journal::Queued>>>,
 }
 
 impl Reports {
     pub(crate) fn new(ctx: &Arc<Context>) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone() })
+        Arc::new(Self {
+            ctx: ctx.clone(),
+            queue: Arc::default(),
+        })
     }
 
     /// Reports the length of what is on the chains.
-    pub(crate) async fn report_sent(&self, file: &Arc<OpenFile>) -> Result<(), Status> {
+    pub(crate) async fn report_sent(
+        &self,
+        file: &OpenFile,
+        urgency: Urgency,
+    ) -> Result<(), Status> {
         if file.has_unreported() {
             let _exchange = self.ctx.lock_exchange(file).await?;
-            self.report(file, Durable::No).await?;
+            self.report(file, urgency).await?;
         }
         Ok(())
-    }
-
-    /// Sends the deferred attributes of a file, before a request whose permissions depend on them.
-    pub(crate) async fn report_deferred(&self, inode: InodeId) -> Result<(), Status> {
-        match self.ctx.files.get(inode).filter(|file| file.has_deferred()) {
-            Some(file) => Box::pin(self.report_sent(&file)).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Sends the deferred attributes of the file that has this name.
-    pub(crate) async fn report_deferred_of(
-        &self,
-        identity: &Identity,
-        parent: InodeId,
-        name: &[u8],
-    ) -> Result<(), Status> {
-        let inode = match self.ctx.cache.names.find(parent, name) {
-            Some(known) => known,
-            None if self.ctx.files.matching(OpenFile::has_deferred).is_empty() => None,
-            None => Box::pin(self.ctx.find(identity, parent, name)).await,
-        };
-        match inode {
-            Some(inode) => self.report_deferred(inode).await,
-            None => Ok(()),
-        }
     }
 
     /// Whether the next report of a file makes the metadata server ask a chain that has no serving
@@ -93,7 +81,7 @@ impl Reports {
         file: &OpenFile,
     ) -> Result<Inode, Status> {
         let _exchange = self.ctx.lock_exchange(file).await?;
-        match self.report(file, Durable::No).await? {
+        match self.report(file, Urgency::Awaited).await? {
             Some(inode) => Ok(inode),
             None => self.ctx.fetch(identity, file).await,
         }
@@ -115,28 +103,34 @@ impl Reports {
         }
     }
 
-    /// Returns the durable state of a file or directory that has no unreported writes here.
+    /// Does the rest of an fsync when there is nothing to report. Each commit is durable, so this
+    /// only checks that the inode exists, which a lease says too (protocol CC7).
     pub(crate) async fn sync_inode(
         &self,
         identity: &Identity,
         inode: InodeId,
-    ) -> Result<Inode, Status> {
-        let request = SyncRequest {
-            inode,
-            session: None,
-            length: None,
-            durable: true,
-        };
-        self.ctx
-            .change_inode::<Sync>(identity, inode, &request)
-            .await
+    ) -> Result<(), Status> {
+        self.ctx.check_connected()?;
+        if !self.ctx.leases().are_granted() || self.ctx.cached(inode).is_none() {
+            let request = SyncRequest {
+                inode,
+                session: None,
+                length: None,
+                durable: true,
+                edits: Vec::new(),
+            };
+            self.ctx
+                .change_inode::<Sync>(identity, inode, &request)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Sends a report if there are unreported writes. The caller holds the file's exchange lock.
     pub(crate) async fn report(
         &self,
         file: &OpenFile,
-        durable: Durable,
+        urgency: Urgency,
     ) -> Result<Option<Inode>, Status> {
         for _ in 0..TRUNCATES_MAX {
             let Some(draft) = file.draft() else {
@@ -146,18 +140,29 @@ impl Reports {
                 inode: file.inode,
                 session: draft.session,
                 length: Some(draft.report),
-                durable: durable == Durable::Yes,
+                durable: urgency == Urgency::Fsync,
+                edits: draft.edits.clone(),
             };
             let outdated = file.state.apply(InodeState::begin_refresh);
-            let reported = self
-                .ctx
-                .change_inode::<Sync>(&draft.identity, file.inode, &request);
+            let reported = async {
+                if urgency == Urgency::Background
+                    && file.has_write_lease(self.ctx.leases())
+                    && let Some(inode) = self
+                        .send_in_batch(&draft.identity, JournalEntry::Report(request.clone()))
+                        .await
+                {
+                    return Ok(inode);
+                }
+                self.ctx
+                    .change_inode::<Sync>(&draft.identity, file.inode, &request)
+                    .await
+            };
             match reported.await {
                 Ok(inode) => {
-                    check_attributes(&self.ctx, &draft, &inode);
+                    check_edits(&self.ctx, file, &draft, &inode);
                     file.state.apply(|it| it.reported(&draft, &inode));
                     file.state.apply(|it| it.refreshed(outdated));
-                    if durable == Durable::Yes && draft.report.count_holes {
+                    if request.durable && draft.report.count_holes {
                         // They are counted when the last session ends.
                         file.state.apply(InodeState::invalidate_attributes);
                     }
@@ -214,9 +219,9 @@ impl Reports {
                 ask_chains: false,
                 count_holes: false,
                 modified: Modified::Before,
-                attributes: None,
             }),
             durable: false,
+            edits: Vec::new(),
         };
         let reported = self
             .ctx
@@ -241,20 +246,23 @@ pub(crate) fn is_forbidden(status: &Status) -> bool {
     matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly)
 }
 
-/// Tells programs if the reply to a report lacks the attributes that they have set (protocol LE15).
-pub(crate) fn check_attributes(ctx: &Context, draft: &Draft, inode: &Inode) {
-    if draft.lacks_attributes(inode) {
-        let reason = "another client has changed or removed the file while this one was cut off";
-        lose_attributes(ctx, inode.id, reason);
+/// Tells programs if the reply to a report lacks the attributes that they have set (protocol JN8).
+pub(crate) fn check_edits(ctx: &Context, file: &OpenFile, draft: &Draft, inode: &Inode) {
+    if draft.lacks_edits(inode, ctx.env().wall().0) {
+        let reason = "another client has changed the file while this one was cut off, or the grant no longer allows it";
+        lose_edits(ctx, file, reason);
     }
 }
 
 /// `fsync`, `close` and the end of the client then fail, as for lost data (protocol B6).
-pub(crate) fn lose_attributes(ctx: &Context, inode: InodeId, reason: &str) {
-    let message = format!("the times, mode or owner that a program has set are lost: {reason}");
-    tracing::error!(file = ctx.describe(inode), "{message}");
-    ctx.errors
-        .add(inode, Status::new(StatusCode::DataLost, message));
+pub(crate) fn lose_edits(ctx: &Context, file: &OpenFile, reason: &str) {
+    if file.has_edits() {
+        let message = format!("attributes that a program has set are lost: {reason}");
+        tracing::error!(file = ctx.describe(file.inode), "{message}");
+        ctx.errors
+            .add(file.inode, Status::new(StatusCode::DataLost, message));
+        file.state.apply(|it| it.replace_edits(None));
+    }
 }
 
 /// A file that was removed needs no report. After any other failure the report is sent again later.

@@ -15,7 +15,6 @@
 //! client was cut off from the cluster (`discovery::SessionClock`). The same applies to buffered
 //! data from that time.
 
-pub(crate) mod batches;
 pub(crate) mod ending;
 pub(crate) mod reopening;
 

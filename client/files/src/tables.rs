@@ -7,6 +7,7 @@ pub(crate) mod closings;
 pub(crate) mod data_sets;
 pub(crate) mod dir_stream;
 pub(crate) mod handles;
+pub(crate) mod journal;
 pub(crate) mod just_written;
 pub(crate) mod lock_table;
 pub(crate) mod open_file;

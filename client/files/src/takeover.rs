@@ -24,7 +24,7 @@ use types::{
 };
 
 use crate::{
-    cache::{deferred::Deferred, inode::InodeState, record::LengthRecord},
+    cache::{edits::Edits, inode::InodeState, record::LengthRecord},
     closes::Closes,
     context::Context,
     locks::Locks,
@@ -168,9 +168,10 @@ impl Takeover {
                 left.file.state.resume(length);
             }
         }
-        for deferred in handover.found::<(InodeId, Deferred)>(Kind::Attributes) {
-            if let Some(left) = left.get(&deferred.content.0) {
-                left.file.state.resume_deferred(deferred);
+        for edits in handover.found::<(InodeId, Edits)>(Kind::Attributes) {
+            if let Some(left) = left.get(&edits.content.0) {
+                left.file.state.resume_edits(edits);
+                self.reports.commit_edits_soon(&left.file);
             }
         }
         let this = self.clone();

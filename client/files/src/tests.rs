@@ -49,6 +49,7 @@ async fn fixture() -> Fixture {
 async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fixture {
     let (env, shutdown) = (Env::seeded(1), Shutdown::new());
     let world = Arc::new(Mutex::new(World {
+        rare: types::rare::Rare::NONE,
         length: 10,
         version: 0,
         mtime_ns: 100,
@@ -410,7 +411,15 @@ async fn a_file_that_is_open_for_reading_has_no_session_and_no_writes() {
     let handle = fixture.open(Access::Read).await;
     let written = fixture.write_as(handle, 0, b"x", WriteOptions::default());
     assert_eq!(written.await.unwrap_err().code, StatusCode::BadSession);
-    assert!(fixture.files.read(handle, 10, 5).await.unwrap().is_none());
+    assert!(
+        fixture
+            .files
+            .read(handle, 10, 5)
+            .await
+            .unwrap()
+            .bytes
+            .is_none()
+    );
     fixture.close(handle).await;
     assert_eq!(fixture.asked(), []);
 }

@@ -9,7 +9,9 @@ use common::worker::{Next, Worker};
 use futures::{StreamExt, stream};
 use types::id::InodeId;
 
-use crate::{cache::inode::InodeState, parts::Parts, tables::open_file::OpenFile};
+use crate::{
+    cache::inode::InodeState, parts::Parts, reports::Urgency, tables::open_file::OpenFile,
+};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many rounds pass between two reports of what was read.
@@ -52,7 +54,7 @@ impl Worker for Reporter {
         let mut unreported = parts.ctx.files.matching(OpenFile::has_unreported);
         // Such a report would hold up the next rounds.
         unreported.retain(|file| !reports.report_needs_absent_chain(file));
-        // Closes share a commit, but each report needs its own. A close that is not done in the
+        // A close carries the report of its file. One that is not done in the
         // next round waits for a chain, so its file is reported then.
         let closing_before = std::mem::take(&mut self.closing);
         unreported.retain(|file| {
@@ -65,7 +67,7 @@ impl Worker for Reporter {
         self.reported = unreported.len();
         stream::iter(unreported)
             .for_each_concurrent(PARALLEL, |file| async move {
-                if let Err(status) = reports.report_sent(&file).await {
+                if let Err(status) = reports.report_sent(&file, Urgency::Background).await {
                     tracing::warn!(inode = file.inode.0, %status, "cannot report a length yet");
                 }
             })

@@ -389,7 +389,7 @@ impl Store {
         };
         let read = tokio::select! {
             biased;
-            mut read = files.land_ranges(vec![range], lending()) => read.pop(),
+            mut read = files.read_ranges(vec![range], Some(lending())) => read.pop(),
             () = unreadable => Some(Err(chain_is_away())),
         };
         files.close(handle);

@@ -120,7 +120,7 @@ impl File {
         let reading = open
             .connection
             .files
-            .land_ranges(vec![range], crate::memory::lending());
+            .read_ranges(vec![range], Some(crate::memory::lending()));
         let read = open.connection.threads.wait(py, reading)?.pop();
         read.expect("one range has one result")
             .map_err(|status| os_error(&status))

@@ -183,7 +183,7 @@ fn read_all(py: Python<'_>, slices: Vec<Slice<'_>>) -> PyResult<Vec<PyResult<usi
         calls[call].2.push(range);
     }
     for (connection, indexes, ranges) in calls {
-        let reading = connection.files.land_ranges(ranges, lending());
+        let reading = connection.files.read_ranges(ranges, Some(lending()));
         let read = connection.threads.wait(py, reading)?;
         for (index, read) in indexes.into_iter().zip(read) {
             results[index] = read.map_err(|status| os_error(&status));

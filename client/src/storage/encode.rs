@@ -15,7 +15,7 @@ use types::{
     status::{Status, StatusCode},
 };
 
-use super::{Found, Layers, PARTS_MAX, StorageClient};
+use super::{Found, Layers, PARTS_MAX, StorageClient, content::Content};
 use crate::stripe;
 
 /// The stripes that a process codes at the same time. Each needs memory for all of its shards.
@@ -110,7 +110,11 @@ impl StorageClient {
         let (range, pool) = (coding.range_of(index), self.shared.endpoint.buffers());
         let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
         let (found, bytes) = self
-            .read_layers(sources, true, range.start, pool.allocate(length))
+            .read(
+                Content::FreshLayers(sources),
+                range.start,
+                pool.allocate(length),
+            )
             .await;
         if found? != Found::All {
             let message = format!(

@@ -10,13 +10,11 @@ use common::{
     env::Instant,
 };
 use discovery::is_silence;
-use futures::future::join_all;
 use net::Bulk;
 use types::{
     capability::Right,
     checksum::Checksum,
     chunk::ChunkId,
-    id::InodeId,
     layout::{ChunkRange, Layout},
     node::Node,
     routing::RoutingInfo,
@@ -30,7 +28,7 @@ use types::{
 
 use crate::{
     metrics,
-    storage::{Found, StorageClient, read::join, write_request::Job},
+    storage::{Found, StorageClient, write_request::Job},
     stripe,
 };
 
@@ -44,45 +42,21 @@ const ATTEMPT_LIMIT: Duration = Duration::from_secs(20);
 const TASK_ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 
 impl StorageClient {
-    /// Fills `buf` with the bytes of a file that belongs to a data set, from `offset` on. The range
-    /// lies inside the file. Returns how many bytes came from a mover, and the buffer, whose
-    /// content is undefined after a failure.
-    ///
-    /// # Errors
-    /// `Stale` when the object has changed since the file was created, or is gone; `BucketRefused`
-    /// when the bucket refuses the mover; else when no mover or bucket has answered before the
-    /// deadline.
-    pub async fn read_or_fetch(
-        &self,
-        inode: InodeId,
-        layout: &Layout,
-        offset: u64,
-        mut buf: RegisteredBuf,
-    ) -> (Result<usize, Status>, RegisteredBuf) {
-        let length = buf.len();
-        let checked =
-            stripe::check_layout(layout).and_then(|()| stripe::check_end(layout, offset, length));
-        if let Err(status) = checked {
-            return (Err(status), buf);
-        }
-        if let Some(chunk) = stripe::only_chunk(inode, layout, offset, length) {
-            return self.read_or_fetch_part(layout, chunk, buf).await;
-        }
-        let parts = layout.split(inode, offset, length as u64);
-        let parts = parts.map(|chunk| {
-            let part = buf.split_to(chunk.length as usize);
-            self.read_or_fetch_part(layout, chunk, part)
-        });
-        let (results, parts): (Vec<_>, Vec<_>) = join_all(parts.collect::<Vec<_>>())
-            .await
-            .into_iter()
-            .unzip();
-        let missed = results.into_iter().sum();
-        let buf = join(parts.into_iter(), length, self.shared.endpoint.buffers());
-        (missed, buf)
+    /// Whether the chain of the chunk at `offset` has a replica that serves.
+    pub fn is_served(&self, layout: &Layout, offset: u64) -> bool {
+        let index = u32::try_from(offset / u64::from(layout.chunk_size.max(1)));
+        index.is_ok_and(|index| serves(&self.shared.routing.current(), layout, index))
     }
 
-    async fn read_or_fetch_part(
+    /// A client for a first attempt to read chunks of a data set. After any failure, the caller
+    /// reads `Content::Object` into a buffer.
+    #[must_use]
+    pub fn before_bucket(&self) -> Self {
+        self.until(self.deadline().min(self.shared.env.now() + CHAIN_LIMIT / 4))
+    }
+
+    /// Returns how many bytes came from a mover.
+    pub(super) async fn read_or_fetch_part(
         &self,
         layout: &Layout,
         chunk: ChunkRange,
@@ -93,7 +67,7 @@ impl StorageClient {
             let start = u64::from(chunk.chunk.index) * u64::from(layout.chunk_size);
             let offset = start + u64::from(chunk.offset);
             let limited = self.until(deadline.min(self.shared.env.now() + CHAIN_LIMIT));
-            let read = limited.read(chunk.chunk.inode, layout, offset, buf);
+            let read = limited.read_chunks(chunk.chunk.inode, layout, offset, buf);
             let (read, back) = read.await;
             buf = back;
             match read {
@@ -143,7 +117,7 @@ impl StorageClient {
     /// Returns false if there is no room.
     ///
     /// # Errors
-    /// As `read_or_fetch`.
+    /// As `read`.
     pub async fn store_fetched(&self, chunk: ChunkId) -> Result<bool, Status> {
         let chunk = ChunkRange {
             chunk,

@@ -13,7 +13,7 @@ use common::{
     env::Mistake,
     sync::Mutex,
 };
-use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use types::{
     chain::Chain,
     chunk::{ChunkId, Update},
@@ -46,7 +46,7 @@ pub fn is_outdated(status: &Status) -> bool {
 /// One version of the stack of a file, and what this client has found out about its chunks.
 #[derive(Debug)]
 pub struct Layers {
-    file: InodeId,
+    pub(super) file: InodeId,
     stack: Stack,
     /// Whether the inode stores the stack. That of an ordinary file does not.
     has_layers: bool,
@@ -104,13 +104,29 @@ impl Layers {
         self.has_layers.then_some(&self.stack) == file.rare.layers.as_ref()
     }
 
-    /// The uppermost layer, its layout for reads, and its limit. If it has all bytes of a range
-    /// below that, they are those of the file.
-    pub fn first(&self) -> Option<(InodeId, &Layout, u64)> {
+    /// The position of the uppermost layer that may have a range, as far as earlier reads have
+    /// shown. If it has all bytes of the range, they are those of the file.
+    pub fn uppermost(&self, range: Range<u64>) -> Option<usize> {
         self.check().ok()?;
-        let frozen = self.stack.frozen.first().zip(self.frozen.first());
-        let top = self.stack.top.map(|top| (top, &self.layout, u64::MAX));
-        top.or(frozen.map(|(layer, layout)| (layer.id, layout, layer.limit)))
+        if self.stack.top.is_some() {
+            return Some(0);
+        }
+        let index = u32::try_from(range.start / u64::from(self.layout.chunk_size)).ok()?;
+        let is_one_chunk = range.end <= self.start_of(index) + u64::from(self.layout.chunk_size);
+        let position = if self.frozen.len() > 1 && is_one_chunk {
+            self.frozen_with(index).next()?.0
+        } else {
+            0
+        };
+        (range.end <= self.stack.frozen.get(position)?.limit).then_some(position)
+    }
+
+    /// The id and the layout for reads of a layer that [`uppermost`](Self::uppermost) has returned.
+    pub fn at(&self, position: usize) -> (InodeId, &Layout) {
+        match self.stack.top {
+            Some(top) => (top, &self.layout),
+            None => (self.stack.frozen[position].id, &self.frozen[position]),
+        }
     }
 
     fn check(&self) -> Result<(), Status> {
@@ -171,44 +187,8 @@ impl StorageClient {
         layers.check()
     }
 
-    /// Does the same as [`read`](Self::read) for a file with these layers. `is_fresh` says that the
-    /// stack was asked for after the read had begun. Then it is right even if its top is being
-    /// frozen.
-    pub async fn read_layers(
-        &self,
-        layers: &Layers,
-        is_fresh: bool,
-        offset: u64,
-        mut buf: RegisteredBuf,
-    ) -> (Result<Found, Status>, RegisteredBuf) {
-        let length = buf.len();
-        let checked = self
-            .use_layers(layers)
-            .and_then(|()| stripe::check_end(&layers.layout, offset, length));
-        if checked.is_err() || length == 0 {
-            return (checked.map(|()| Found::All), buf);
-        }
-        let top = &if is_fresh {
-            layers.layout.for_frozen()
-        } else {
-            layers.layout.clone()
-        };
-        let parts = top.split(layers.file, offset, length as u64).map(|part| {
-            let buf = buf.split_to(part.length as usize);
-            self.read_part(layers, top, part, buf)
-        });
-        let (results, parts): (Vec<_>, Vec<_>) =
-            join_all(Vec::from_iter(parts)).await.into_iter().unzip();
-        let found = results
-            .into_iter()
-            .try_fold(Found::All, |all, found| Ok(all.max(found?)));
-        (
-            found,
-            join(parts.into_iter(), length, self.shared.endpoint.buffers()),
-        )
-    }
-
-    async fn read_part(
+    /// Reads a range of one chunk. `layout` is that for the top.
+    pub(super) async fn read_part(
         &self,
         layers: &Layers,
         layout: &Layout,
@@ -218,7 +198,7 @@ impl StorageClient {
         let index = part.chunk.index;
         let offset = layers.start_of(index) + u64::from(part.offset);
         if let Some(top) = layers.stack.top {
-            match self.read(top, layout, offset, buf).await {
+            match self.read_chunks(top, layout, offset, buf).await {
                 (Ok(Found::NotAll), back) => buf = back,
                 read => return read,
             }
@@ -229,7 +209,7 @@ impl StorageClient {
             if layout.is_coded() && kept < buf.len() {
                 // It has no stripes behind its end.
                 let (found, front) = self
-                    .read(layer.id, layout, offset, buf.split_to(kept))
+                    .read_chunks(layer.id, layout, offset, buf.split_to(kept))
                     .await;
                 buf.fill(0);
                 let (length, pool) = (part.length as usize, self.shared.endpoint.buffers());
@@ -238,7 +218,7 @@ impl StorageClient {
                     join([front, buf].into_iter(), length, pool),
                 );
             }
-            (found, buf) = self.read(layer.id, layout, offset, buf).await;
+            (found, buf) = self.read_chunks(layer.id, layout, offset, buf).await;
             match found {
                 Ok(Found::NotAll) => layers.note_lacking(index, position + 1),
                 Ok(_) if kept < buf.len() => {
@@ -254,10 +234,7 @@ impl StorageClient {
 
     /// Reads a range of one chunk into the memory of a program (protocol ZC2). Only `Found::All`
     /// means that it is filled.
-    ///
-    /// # Errors
-    /// As [`read_into`](Self::read_into).
-    pub async fn read_layers_into(
+    pub(super) async fn read_layers_into(
         &self,
         layers: &Layers,
         offset: u64,
@@ -355,7 +332,7 @@ impl StorageClient {
             .allocate(length.unwrap_or(0).max(1) as usize);
         let start = u64::from(index) * u64::from(layer.layout.chunk_size);
         let (read, mut buf) = self
-            .read(layer.id, &layer.layout.for_frozen(), start, buf)
+            .read_chunks(layer.id, &layer.layout.for_frozen(), start, buf)
             .await;
         match (length, read?) {
             (None, Found::NotAll) => Ok(None),

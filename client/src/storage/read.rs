@@ -93,9 +93,8 @@ struct Call {
 type Parts = SmallVec<[(Wanted, Destination); 1]>;
 
 impl StorageClient {
-    /// Fills `buf` with the bytes of a file from `offset` on. Returns the buffer even after a
-    /// failure, when its content is undefined.
-    pub async fn read(
+    /// Reads `Content::Chunks` into a buffer.
+    pub(super) async fn read_chunks(
         &self,
         inode: InodeId,
         layout: &Layout,
@@ -113,15 +112,8 @@ impl StorageClient {
         (done.result, done.buf)
     }
 
-    /// Reads a range of one chunk into the memory of a program (protocol ZC2). Returns a buffer if
-    /// the bytes are there instead: the transport cannot write to such memory, or another replica
-    /// was asked. Without one, only `Found::All` means that the range is filled.
-    ///
-    /// **A late replica may write to the range until the caller has ended its loan.**
-    ///
-    /// # Errors
-    /// As `read`, and `InvalidArgument` if the range is not inside of one chunk.
-    pub async fn read_into(
+    /// Reads `Content::Chunks` into the memory of a program.
+    pub(super) async fn read_into(
         &self,
         inode: InodeId,
         layout: &Layout,

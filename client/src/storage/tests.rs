@@ -26,6 +26,7 @@ use types::{
 };
 
 use super::{StorageClient, StorageOptions};
+use crate::Content;
 
 const CHUNK: u32 = 64 << 10;
 pub(super) const INODE: InodeId = InodeId(77);
@@ -106,7 +107,10 @@ impl Fixture {
     async fn read(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut buf = self.pool.allocate(length);
         buf.fill(0xee);
-        let (result, buf) = self.client.read(INODE, &self.layout, offset, buf).await;
+        let (result, buf) = self
+            .client
+            .read(Content::Chunks(INODE, &self.layout), offset, buf)
+            .await;
         result.unwrap();
         buf.to_vec()
     }
@@ -583,7 +587,10 @@ async fn offsets_beyond_the_longest_file_are_refused() {
     }
     let buf = fixture.pool.allocate(8);
     let at = types::layout::FILE_LENGTH_MAX;
-    let (result, buf) = fixture.client.read(INODE, &fixture.layout, at, buf).await;
+    let (result, buf) = fixture
+        .client
+        .read(Content::Chunks(INODE, &fixture.layout), at, buf)
+        .await;
     assert_eq!(result.unwrap_err().code, StatusCode::FileTooLarge);
     assert_eq!(buf.len(), 8);
 }
@@ -595,7 +602,9 @@ fn operations_can_be_spawned() {
     check(|client, layout, pool| async move {
         let data = pool.copy_from(b"x").freeze();
         client.write(INODE, &layout, 0, data).await.unwrap();
-        let (result, _) = client.read(INODE, &layout, 0, pool.allocate(1)).await;
+        let (result, _) = client
+            .read(Content::Chunks(INODE, &layout), 0, pool.allocate(1))
+            .await;
         result.unwrap();
         client.last_chunk(INODE, &layout).await.unwrap();
         client
@@ -625,7 +634,11 @@ async fn layouts_chains_and_nodes_of_a_later_release_are_refused() {
             fixture.write(0, b"new").await.map(drop),
             fixture
                 .client
-                .read(INODE, &fixture.layout, 0, fixture.pool.allocate(3))
+                .read(
+                    Content::Chunks(INODE, &fixture.layout),
+                    0,
+                    fixture.pool.allocate(3),
+                )
                 .await
                 .0
                 .map(drop),

@@ -34,7 +34,7 @@ impl Adapter {
         self.run(header, Needs::Metadata, "open", work);
     }
 
-    pub(super) fn read(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
+    pub(super) fn read_alone(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {
         let file = Descriptor {
             handle: HandleId(arguments.fh),
             inode: self.inode(header.inode),

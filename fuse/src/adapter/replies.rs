@@ -51,7 +51,8 @@ pub(super) fn lock(
     match found {
         Ok(Some(lock)) => reply.lock(abi::fuse_file_lock {
             start: lock.first,
-            end: lock.last,
+            // The lock of a dead host that has managed the file is longer than the kernel accepts.
+            end: lock.last.min(i64::MAX.unsigned_abs()),
             type_: attr::lock_type(lock.mode),
             pid: lock.pid,
         }),

@@ -77,7 +77,7 @@ impl Core {
         let last = parts.last().map_or(0, |part| part.end);
         let (start, length) = (offset + first as u64, last - first);
         let read = u32::try_from(length).unwrap_or(u32::MAX);
-        let present = self.files.read(handle, start, read).await?;
+        let present = self.files.read(handle, start, read).await?.bytes;
         let mut all = self.files.buffers().allocate_zeroed(length);
         let present = present.as_deref().unwrap_or_default();
         all[..present.len()].copy_from_slice(present);

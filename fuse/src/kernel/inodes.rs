@@ -14,7 +14,7 @@ use std::{
 };
 
 use client::Since;
-use common::{env::Instant, sync::Mutex};
+use common::{collect::shrink_sparse, env::Instant, sync::Mutex};
 use files::{Cache, ContentStamp};
 use types::{
     dentry::Name,
@@ -314,6 +314,7 @@ impl InodeTable {
         remembered.lookups = remembered.lookups.saturating_sub(count);
         if remembered.lookups == 0 {
             table.remove(&inode);
+            shrink_sparse(&mut table);
             self.cache.unpin(inode);
             return false;
         }

@@ -422,6 +422,32 @@ impl Env {
         }
     }
 
+    /// Runs `work` in the present task. If the result is dropped before it has ended, the rest runs
+    /// in a task of its own.
+    pub fn finish_anyway<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> impl Future<Output = T> {
+        struct Rest<'a, T: Send + 'static>(&'a Env, &'static str, Option<Boxed<T>>);
+        impl<T: Send> Drop for Rest<'_, T> {
+            fn drop(&mut self) {
+                if let Some(work) = self.2.take()
+                    && tokio::runtime::Handle::try_current().is_ok()
+                {
+                    drop(self.0.start(self.1, work));
+                }
+            }
+        }
+        let mut rest = Rest(self, name, Some(Box::pin(work) as Boxed<T>));
+        std::future::poll_fn(move |context| {
+            let mut work = rest.2.take().expect("a future is not polled after its end");
+            let polled = work.as_mut().poll(context);
+            rest.2 = polled.is_pending().then_some(work);
+            polled
+        })
+    }
+
     /// Starts a task of any type. For tokio all tasks with the same result have one type, so its
     /// code is compiled once for them and not for each.
     fn start<T: Send + 'static>(&self, name: &'static str, future: Boxed<T>) -> Task<T> {

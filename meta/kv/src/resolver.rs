@@ -165,6 +165,9 @@ impl Resolver {
         {
             self.ranges.pop_front();
         }
+        if self.point_log.capacity() > 4 * self.point_log.len() + 1024 {
+            self.point_log.shrink_to(2 * self.point_log.len());
+        }
     }
 }
 

@@ -116,6 +116,9 @@ impl Slot {
         if let Some(begun) = begun {
             self.under_way.swap_remove(begun);
         }
+        if self.under_way.is_empty() {
+            self.under_way.shrink_to_fit();
+        }
         if self.last.1 != author {
             self.other = self.last.0;
         }

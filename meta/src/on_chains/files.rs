@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use client::{Found, StorageClient, WriteRange};
+use client::{Content, Found, StorageClient, WriteRange};
 use common::{
     buf::BufPool,
     collect::CollectTree as _,
@@ -207,7 +207,11 @@ impl Files {
     pub(super) async fn exists(&self, file: &NamespaceFile) -> Result<bool, Status> {
         let (found, _) = self
             .storage
-            .read(file.id, &file.layout, 0, self.buffers.allocate(1))
+            .read(
+                Content::Chunks(file.id, &file.layout),
+                0,
+                self.buffers.allocate(1),
+            )
             .await;
         Ok(found? == Found::All)
     }
@@ -229,7 +233,10 @@ impl Files {
         let buf = self
             .buffers
             .allocate(usize::try_from(wanted).expect("a piece is small"));
-        let (found, buf) = self.storage.read(file.id, &file.layout, offset, buf).await;
+        let (found, buf) = self
+            .storage
+            .read(Content::Chunks(file.id, &file.layout), offset, buf)
+            .await;
         if found? != Found::All {
             return Err(self.lost(file, offset, "data is missing"));
         }

@@ -43,18 +43,6 @@ impl Kind {
     }
 }
 
-/// The value of the attribute; `None` when the ACL says no more than the mode.
-pub fn get(inode: &Inode, kind: Kind) -> Option<Vec<u8>> {
-    let acl = match kind {
-        Kind::Access => inode.acls.access.as_ref().map(|extended| Acl {
-            mode: inode.mode & RIGHTS_MASK,
-            extended: Some(extended.clone()),
-        }),
-        Kind::Default => inode.acls.default.as_deref().cloned(),
-    };
-    acl.map(|acl| acl.to_attribute())
-}
-
 /// Sets an ACL from the value of the attribute, or removes it. The rights of the owner and of
 /// others, and the mask, are stored in the mode.
 ///

@@ -1,7 +1,7 @@
 //! Operations on open files.
 
 pub mod close;
-mod deferred;
+mod edits;
 pub mod get_writers;
 pub mod layers;
 pub mod open;

@@ -65,7 +65,6 @@ mod tests {
             ask_chains: false,
             count_holes: false,
             modified: Modified::Now,
-            attributes: None,
         }
     }
 

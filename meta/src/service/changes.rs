@@ -1,8 +1,6 @@
-//! Changes of inodes that run together in one transaction: those of one inode that arrive at the
-//! same time (`merge`), and the ends of sessions that a client sends together.
+//! Changes of one inode that arrive at the same time (`merge`) run together in one transaction.
 
 use std::{
-    collections::BTreeSet,
     pin::pin,
     sync::{Arc, atomic::Ordering},
 };
@@ -15,15 +13,12 @@ use kv::{KvError, transact};
 use types::{
     id::{ClientId, InodeId},
     inode::Inode,
-    rpc::{
-        Caller,
-        meta::{Close, CloseRequest},
-    },
+    rpc::Caller,
 };
 
 use super::{
-    Namespace, Ran, merge,
-    merge::{Change, Merged, Part, Waiting},
+    Namespace, Ran,
+    merge::{self, Change, Merged, Part, Waiting},
 };
 use crate::{error::MetaError, leases::Author, metrics, ops::Context};
 
@@ -169,23 +164,5 @@ impl Namespace {
         }
         contexts.iter().for_each(|ctx| self.wake_collector(ctx));
         Some(inodes)
-    }
-
-    /// Ends write sessions of several files in one transaction. `None` if nothing was changed,
-    /// because one of them needs a request of its own.
-    pub async fn close_all(
-        &self,
-        caller: &Caller,
-        deadline: Instant,
-        requests: &[CloseRequest],
-    ) -> Option<Vec<Inode>> {
-        let files: BTreeSet<InodeId> = requests.iter().map(|request| request.inode).collect();
-        if files.len() < requests.len() || requests.len() > merge::BATCH_MAX {
-            // The response for a file must contain everything that the transaction changes.
-            return None;
-        }
-        let changes: Vec<Change> = requests.iter().map(Close::change).collect();
-        let changes: Vec<_> = changes.iter().map(|change| (caller, change)).collect();
-        self.change_together(deadline, &changes).await
     }
 }

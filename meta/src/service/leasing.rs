@@ -74,10 +74,10 @@ impl Cacheable<'_> {
         encode_reply(&ran.response, Some(&reply_fields(granted, false)))
     }
 
-    /// Encodes the reply for sessions that have ended together, and grants leases on their files.
-    pub(super) fn encode_all(&self, closed: Option<Vec<Inode>>) -> Vec<u8> {
-        let granted = self.grant(|| closed.iter().flatten().map(Fact::attributes).collect());
-        encode_reply(&closed, Some(&reply_fields(granted, false)))
+    /// Encodes the reply to a batch, and grants leases on its files.
+    pub(super) fn encode_all(&self, files: Vec<Option<Inode>>) -> Vec<u8> {
+        let granted = self.grant(|| files.iter().flatten().map(Fact::attributes).collect());
+        encode_reply(&files, Some(&reply_fields(granted, false)))
     }
 }
 

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use net::Router;
 use types::{
     rpc::meta::{
-        AcceptLoss, AddDataSet, Answer, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
-        CheckUpload, Close, CloseAll, ContinueClone, ContinueCount, CorrectCounter, CountUse,
+        AcceptLoss, AddDataSet, Answer, Batch, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
+        CheckUpload, Close, CloseRequest, ContinueClone, ContinueCount, CorrectCounter, CountUse,
         Create, CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots,
         EmptyTrash, EndBackup, FindInnerTree, GetAttr, GetConversion, GetFileset, GetLimits,
-        GetLock, GetOwnLimits, GetQuota, GetWriters, GetXattr, ImportObjects, KeepFile, LastBackup,
-        Link, ListDataSets, ListFilesets, ListLacking, ListLimits, ListObjects, ListPolicies,
-        ListRemoved, ListSnapshots, ListTrash, ListUploaded, ListUploads, ListXattrs, Lookup,
-        LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open,
-        ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish, PublishCopy, RaiseLimits,
-        ReadBackup, ReadDir, RecordTransfer, RemoveFileset, RemoveInnerTree, RemoveSmallTree,
-        RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreSnapshot, RestoreTrash,
-        Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset, SetLayout, SetQuota, SetXattr,
-        ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
+        GetLock, GetOwnLimits, GetQuota, GetWriters, GetXattr, ImportObjects, JournalEntry,
+        KeepFile, LastBackup, Link, ListDataSets, ListFilesets, ListLacking, ListLimits,
+        ListObjects, ListPolicies, ListRemoved, ListSnapshots, ListTrash, ListUploaded,
+        ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup,
+        NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish,
+        PublishCopy, RaiseLimits, ReadBackup, ReadDir, RecordTransfer, RemoveFileset,
+        RemoveInnerTree, RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve,
+        RestoreSnapshot, RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset,
+        SetLayout, SetQuota, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
     },
     status::Status,
 };
@@ -165,21 +165,24 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
             namespace.leases.take_back(caller.client, closed);
             Ok(lease.encode::<Close>(&request, &changed))
         })
-        .on_encoded::<CloseAll, _>(async |namespace, requests, incoming| {
+        .on_encoded::<Batch, _>(async |namespace, entries, incoming| {
             let (caller, deadline) = (&incoming.caller, incoming.deadline);
-            for request in &requests {
-                namespace.leases.ends(request.inode, request.session);
+            let closed = |entry: &JournalEntry| match *entry {
+                JournalEntry::Close(CloseRequest { inode, session, .. }) => {
+                    Some(Opened { inode, session })
+                }
+                JournalEntry::Report(_) => None,
+            };
+            for Opened { inode, session } in entries.iter().filter_map(closed) {
+                namespace.leases.ends(inode, session);
             }
             let lease = namespace.lease(&incoming);
-            let closed = namespace.close_all(caller, deadline, &requests).await;
-            for request in requests.iter().filter(|_| closed.is_some()) {
-                let closed = Opened {
-                    inode: request.inode,
-                    session: request.session,
-                };
+            let results = namespace.run_batch(caller, deadline, &entries).await?;
+            let done = entries.iter().zip(&results).filter(|(_, it)| it.is_some());
+            for closed in done.filter_map(|(entry, _)| closed(entry)) {
                 namespace.leases.take_back(caller.client, closed);
             }
-            Ok(lease.encode_all(closed))
+            Ok(lease.encode_all(results))
         })
         .on_encoded::<SetAttr, _>(async |namespace, request, incoming| {
             let (caller, deadline) = (&incoming.caller, incoming.deadline);

@@ -6,7 +6,7 @@
 //! the inode for conflict and writes it.
 
 use kv::{KeyRange, ReadMode, Transaction};
-use types::{id::InodeId, inode::Inode};
+use types::{id::InodeId, inode::Inode, rpc::meta::XattrMode};
 
 use super::{bad_key, inode_key, split_inode_key};
 use crate::error::MetaError;
@@ -80,6 +80,37 @@ pub async fn drop_capability(txn: &mut dyn Transaction, inode: &Inode) -> Result
         clear(txn, inode.id, CAPABILITY);
     }
     Ok(())
+}
+
+/// The most bytes of all names and values of an inode together (protocol N9).
+const TOTAL_MAX: usize = 64 << 10;
+
+/// Stores an attribute that is no ACL. The caller checks the permission.
+pub(crate) async fn set(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    name: &[u8],
+    value: &[u8],
+    mode: XattrMode,
+) -> Result<(), MetaError> {
+    let there = list(txn, inode).await?;
+    check_mode(mode, inode, there.iter().any(|(other, _)| other == name))?;
+    let others = there.iter().filter(|(other, _)| other != name);
+    let others: usize = others.map(|(name, length)| name.len() + length).sum();
+    if others + name.len() + value.len() > TOTAL_MAX {
+        return Err(MetaError::AttributesFull { inode });
+    }
+    store(txn, inode, name, value);
+    Ok(())
+}
+
+/// Refuses to create an attribute that exists, or to replace one that does not.
+pub(crate) fn check_mode(mode: XattrMode, inode: InodeId, exists: bool) -> Result<(), MetaError> {
+    match mode {
+        XattrMode::Create if exists => Err(MetaError::AttributeExists { inode }),
+        XattrMode::Replace if !exists => Err(MetaError::NoAttribute { inode }),
+        XattrMode::Any | XattrMode::Create | XattrMode::Replace => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -28,6 +28,9 @@ const NEIGHBOURS: u32 = 256;
 const TRIED: Duration = Duration::from_secs(60);
 /// The most files that are remembered.
 const FILES_MAX: usize = 100_000;
+
+/// The most directories that are remembered.
+const PARENTS_MAX: usize = 4096;
 /// The most chunks that wait or are being fetched, and the most of the latter.
 const CHUNKS_MAX: (usize, u64) = (4096, 96);
 /// The largest credit of a data set, in bytes.
@@ -49,6 +52,8 @@ struct State {
     /// Small files that were read or fetched in advance, and when.
     tried: BTreeMap<InodeId, Instant>,
     readers: BTreeMap<InodeId, Reader>,
+    /// For directories of data sets: the first subdirectory in which a program has missed a file.
+    missed_below: BTreeMap<(InodeId, String), String>,
     queued: usize,
 }
 
@@ -82,6 +87,19 @@ impl State {
             self.queued += chunks;
         }
         may
+    }
+
+    /// Notes a miss in a directory. Returns its parent if there was a miss in a sibling too.
+    fn crosses<'a>(&mut self, set: InodeId, directory: &'a str) -> Option<&'a str> {
+        let parent = directory_of(directory.strip_suffix('/')?);
+        if self.missed_below.len() >= PARENTS_MAX {
+            self.missed_below.clear();
+        }
+        let first = self
+            .missed_below
+            .entry((set, parent.to_owned()))
+            .or_insert_with(|| directory.to_owned());
+        (first != directory).then_some(parent)
     }
 
     /// Notes that a file is fetched. Returns false if it was a moment ago.
@@ -182,7 +200,7 @@ impl Fetches {
     }
 
     /// Fetches up to `count` of the files that follow in the same directory. After the last ones
-    /// come the first ones.
+    /// come the first ones, and then those of the next directories if programs read several.
     async fn follow_directory(
         self: &Arc<Self>,
         set: &DataSet,
@@ -192,16 +210,20 @@ impl Fetches {
         let (_, prefix) = self.lists.files.locate(&set.source)?;
         let key = file.key.strip_prefix(prefix).unwrap_or(&file.key);
         let directory = directory_of(key);
-        for after in [key, ""] {
+        let parent = self.prefetch.state.lock().crosses(set.directory, directory);
+        for (below, after) in [(directory, key), (directory, "")]
+            .into_iter()
+            .chain(parent.map(|it| (it, key)))
+        {
             let page = self
                 .lists
                 .duty
-                .objects(set.directory, directory, after, NEIGHBOURS)
+                .objects(set.directory, below, after, NEIGHBOURS)
                 .await?;
             let (mut state, now) = (self.prefetch.state.lock(), self.client.env.now());
             for (key, other) in page.files {
                 let chunks = other.length.div_ceil(other.chunk_size.max(1).into());
-                if directory_of(&key) != directory
+                if below == directory && directory_of(&key) != directory
                     || chunks > SMALL_CHUNKS
                     || other.inode == InodeId(0)
                 {

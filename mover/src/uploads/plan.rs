@@ -1,7 +1,7 @@
 //! The order in which the files of a directory are uploaded (protocol DS15). Pure.
 //!
-//! Two rules pull in different directions. A file waits for all older ones below its directory, so
-//! that `latest` never names a checkpoint that is missing. And the newest checkpoint goes first,
+//! Two rules pull in different directions. A marker waits for all older files below its directory,
+//! so that `latest` never names a checkpoint that is missing. And the newest checkpoint goes first,
 //! because a job may save faster than the line. So the files are sent in waves. All files of a wave
 //! are kept from its beginning on, also if the job removes them.
 
@@ -19,6 +19,9 @@ const OLDER_BYTES: u64 = 1 << 20;
 const CHECKPOINT_FILES_MAX: usize = 65_536;
 /// With a number, these words make the name of a checkpoint.
 const WORDS: [&str; 5] = ["step", "iter", "epoch", "checkpoint", "ckpt"];
+
+/// Files with these names say that others are complete.
+const MARKERS: [&str; 4] = ["latest*", "_SUCCESS", ".metadata", "*.index.json"];
 
 /// A file that is not in the bucket.
 #[derive(Clone, Debug)]
@@ -83,11 +86,22 @@ fn is_numbered(directory: &str) -> bool {
     digits > 0 && (digits == name.len() || WORDS.iter().any(|word| name.contains(word)))
 }
 
+/// Whether a name is that of a marker. One `*` in a pattern stands for any text.
+fn is_marker(name: &str, more: &[String]) -> bool {
+    MARKERS
+        .into_iter()
+        .chain(more.iter().map(String::as_str))
+        .any(|pattern| match pattern.split_once('*') {
+            Some((start, end)) => name.strip_prefix(start).is_some_and(|it| it.ends_with(end)),
+            None => name == pattern,
+        })
+}
+
 impl<'a> Plan<'a> {
-    pub(super) fn new(mut pending: Vec<Pending<'a>>) -> Self {
+    pub(super) fn new(mut pending: Vec<Pending<'a>>, markers: &[String]) -> Self {
         pending.sort_by_key(|file| file.time);
         let mut plan = Self {
-            files: link(pending),
+            files: link(pending, markers),
             ..Self::default()
         };
         let (mut checkpoints, mut others) = (BTreeMap::<&str, Wave>::new(), Vec::new());
@@ -197,7 +211,12 @@ impl<'a> Plan<'a> {
 }
 
 /// Finds what each file waits for, and its checkpoint. A file is not ready if one of those is not.
-fn link(pending: Vec<Pending<'_>>) -> Vec<Planned<'_>> {
+fn link<'a>(pending: Vec<Pending<'a>>, markers: &[String]) -> Vec<Planned<'a>> {
+    let newest: BTreeMap<&str, usize> = pending
+        .iter()
+        .map(|it| directory_of(it.key))
+        .zip(0..)
+        .collect_tree();
     // PyTorch writes this file into each checkpoint.
     let marked = pending
         .iter()
@@ -207,18 +226,24 @@ fn link(pending: Vec<Pending<'_>>) -> Vec<Planned<'_>> {
     for directory in pending.iter().flat_map(|file| directories(file.key)) {
         *counts.entry(directory).or_default() += 1;
     }
-    // For each directory, the last file in it, and the later ones below it.
+    // For each directory, the last file in it that waits, and the later ones below it.
     let (mut below, mut files) = (
         BTreeMap::<&str, Vec<usize>>::new(),
         Vec::<Planned<'_>>::new(),
     );
     for (at, mut file) in pending.into_iter().enumerate() {
-        let after = below.remove(directory_of(file.key)).unwrap_or_default();
-        directories(file.key).for_each(|directory| below.entry(directory).or_default().push(at));
-        file.is_ready &= after.iter().all(|before| files[*before].file.is_ready);
         let checkpoint = directories(file.key).find(|it| {
             (is_numbered(it) || marked.contains(it)) && counts[it] <= CHECKPOINT_FILES_MAX
         });
+        let own = directory_of(file.key);
+        let waits =
+            checkpoint.is_some() || newest[own] == at || is_marker(&file.key[own.len()..], markers);
+        let after = waits
+            .then(|| below.remove(own))
+            .flatten()
+            .unwrap_or_default();
+        directories(file.key).for_each(|directory| below.entry(directory).or_default().push(at));
+        file.is_ready &= after.iter().all(|before| files[*before].file.is_ready);
         files.push(Planned {
             file,
             after,
@@ -240,7 +265,7 @@ mod tests {
             time: (time, 0),
             is_ready: !key.ends_with('*'),
         });
-        let plan = Plan::new(pending.collect());
+        let plan = Plan::new(pending.collect(), &["f*".to_owned()]);
         let shown = |waves: &[Wave]| {
             let keys = |wave: &Wave| {
                 Vec::from_iter(wave.iter().map(|at| plan.files[*at].file.key)).join(" ")
@@ -303,11 +328,20 @@ mod tests {
             time: (time, 0),
             is_ready: true,
         });
-        let plan = Plan::new(pending.collect());
+        let plan = Plan::new(pending.collect(), &["f*".to_owned()]);
         assert_eq!(
             [0, 1, 2, 3, 4].map(|before| plan.may_name(5, before)),
             [false, true, true, true, true]
         );
+    }
+
+    #[test]
+    fn outside_of_checkpoints_only_markers_and_the_newest_file_wait() {
+        assert_eq!(
+            waves(&["a*", "b", "_SUCCESS", "c", "finished", "d", "e"]),
+            "b c d |  | "
+        );
+        assert_eq!(waves(&["1/a*", "1/b", "1/c"]), " |  | ");
     }
 
     /// All trees of four files in five directories, with any of them not ready.
@@ -324,7 +358,7 @@ mod tests {
                 time: (at, 0),
                 is_ready: i64::try_from(case / 625) != Ok(at),
             });
-            let plan = Plan::new(pending.collect());
+            let plan = Plan::new(pending.collect(), &["f*".to_owned()]);
             let order = [
                 plan.required.concat(),
                 plan.pointers.clone(),

@@ -212,6 +212,7 @@ impl<'a, 'b> Round<'a, 'b> {
             session,
             length: None,
             keeps_removed: false,
+            edits: Vec::new(),
         });
         match duty.ask::<KeepFile>(&RunRequest { inode, session }).await {
             Err(status) if status.code == StatusCode::Stale => Ok(Err(Outcome::Gone)),

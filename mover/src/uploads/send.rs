@@ -4,8 +4,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use client::is_outdated;
-use client::{Found, Layers};
+use client::{Content, Found, Layers, is_outdated};
 use common::buf::SharedBuf;
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -426,7 +425,7 @@ impl Uploads {
         // The caller checks that the file has not changed, which also covers a top that is sealed.
         let (mut found, mut buf) = client
             .storage
-            .read_layers(layers, true, range.start, buf)
+            .read(Content::FreshLayers(layers), range.start, buf)
             .await;
         if found.as_ref().is_err_and(is_outdated) {
             // Its layers were merged.
@@ -439,7 +438,7 @@ impl Uploads {
             if let Some(layers) = Layers::of(&now) {
                 (found, buf) = client
                     .storage
-                    .read_layers(&layers, true, range.start, buf)
+                    .read(Content::FreshLayers(&layers), range.start, buf)
                     .await;
             }
         }

@@ -2,8 +2,7 @@
 //! commit): first the data of all groups that they changed is synced, then one batch is appended to
 //! the log, then the waiting callers are notified (E4).
 //!
-//! There are two tasks, so that the data of the next batch becomes durable while the log is
-//! written: `gather` takes changes from the queue and syncs groups, `write` appends to the log.
+//! One task does this. It syncs the data of the next batch while it writes the log.
 //! While a batch waits for the log, queued changes that need no sync are added to it. This leads to
 //! fewer, larger writes.
 //!
@@ -26,7 +25,7 @@ use common::{
     sync::Mutex,
 };
 use futures::future::join_all;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, oneshot};
 
 use crate::{
     checkpoint::Checkpointer,
@@ -145,8 +144,6 @@ struct Item {
 struct Gathered {
     batch: Batch,
     synced: Result<(), EngineError>,
-    /// The permit to write to the log. There is only one.
-    permit: OwnedSemaphorePermit,
 }
 
 /// Items that were taken from the queue, in order.
@@ -156,11 +153,11 @@ struct Batch {
     bytes: u64,
 }
 
-/// The queue and the tasks that process it. Dropping it stops the tasks without writing anything
+/// The queue and the task that processes it. Dropping it stops the task without writing anything
 /// more.
 pub(crate) struct Committer {
     shared: Arc<CommitQueue>,
-    tasks: Mutex<Vec<Task<()>>>,
+    task: Mutex<Option<Task<()>>>,
 }
 
 impl Committer {
@@ -181,15 +178,8 @@ impl Committer {
             wake: Notify::new(),
             queue: Mutex::default(),
         });
-        let (sender, receiver) = mpsc::channel(1);
-        let tasks = vec![
-            env.spawn("engine-gather", gather(shared.clone(), sender)),
-            env.spawn("engine-log", write(shared.clone(), receiver)),
-        ];
-        Self {
-            shared,
-            tasks: Mutex::new(tasks),
-        }
+        let task = Mutex::new(Some(env.spawn("engine-log", run(shared.clone()))));
+        Self { shared, task }
     }
 
     /// Queues a change. Changes take effect in the order of calls.
@@ -223,12 +213,12 @@ impl Committer {
         queue.items.is_empty() && queue.in_flight == 0
     }
 
-    /// Writes all queued changes and ends the tasks.
+    /// Writes all queued changes and ends the task.
     pub(crate) async fn close(&self) {
         self.shared.queue.lock().closing = true;
         self.shared.wake.notify_one();
-        let tasks = std::mem::take(&mut *self.tasks.lock());
-        for task in tasks {
+        let task = self.task.lock().take();
+        if let Some(task) = task {
             task.join().await;
         }
     }
@@ -236,7 +226,7 @@ impl Committer {
 
 impl Drop for Committer {
     fn drop(&mut self) {
-        for task in self.tasks.lock().drain(..) {
+        if let Some(task) = self.task.lock().take() {
             task.abort();
         }
     }
@@ -341,7 +331,6 @@ impl CommitQueue {
         let Gathered {
             batch: Batch { items, .. },
             synced,
-            permit,
         } = gathered;
         let count = items.len();
         let mut entries = Vec::with_capacity(count);
@@ -355,9 +344,7 @@ impl CommitQueue {
             Ok(()) => self.append(&mut entries).await,
             Err(error) => Err(error),
         };
-        // Release the permit first, so that the next batch includes what is already queued before
-        // the callers notified below queue more.
-        drop(permit);
+
         if result.is_err() {
             self.slots.freeze();
             self.queue.lock().never_released.append(&mut entries);
@@ -379,8 +366,9 @@ impl CommitQueue {
             .map(|entry| std::mem::take(&mut entry.encoded))
             .collect();
         let payload = entries.iter().filter_map(|entry| entry.payload.as_ref());
+        let padding = payload.clone().next().map_or(0, |(data, _)| data.padding);
         let payload: Vec<SharedBuf> = payload.map(|(_, bytes)| bytes.clone()).collect();
-        let appended = self.log.append(&encoded, &payload).await;
+        let appended = self.log.append(&encoded, &payload, padding).await;
         let appended =
             appended.map_err(|error| self.health.fail(format!("cannot write the log: {error}")))?;
         self.handle_durable(entries, &appended);
@@ -410,39 +398,29 @@ impl CommitQueue {
     }
 }
 
-/// Takes batches from the queue and syncs their data.
-async fn gather(shared: Arc<CommitQueue>, sender: mpsc::Sender<Gathered>) {
-    let permits = Arc::new(Semaphore::new(1));
+/// Takes the next batch from the queue and syncs its data. `None` at the end.
+async fn gather(shared: &CommitQueue) -> Option<Gathered> {
     loop {
         match shared.next() {
-            Step::Write(mut batch) => {
+            Step::Write(batch) => {
                 let synced = shared.sync_groups(&batch.items).await;
-                let Ok(permit) = permits.clone().acquire_owned().await else {
-                    return;
-                };
-                shared.top_up(&mut batch);
-                let gathered = Gathered {
-                    batch,
-                    synced,
-                    permit,
-                };
-                if sender.send(gathered).await.is_err() {
-                    return;
-                }
+                return Some(Gathered { batch, synced });
             }
             Step::WaitUntil(due) => {
                 // `next` determines whether the batch is due.
                 let _woken = shared.env.timeout_at(due, shared.wake.notified()).await;
             }
             Step::Wait => shared.wake.notified().await,
-            Step::End => return,
+            Step::End => return None,
         }
     }
 }
 
 /// Writes the batches into the log.
-async fn write(shared: Arc<CommitQueue>, mut receiver: mpsc::Receiver<Gathered>) {
-    while let Some(gathered) = receiver.recv().await {
-        shared.write(gathered).await;
+async fn run(shared: Arc<CommitQueue>) {
+    let mut next = gather(&shared).await;
+    while let Some(mut gathered) = next {
+        shared.top_up(&mut gathered.batch);
+        ((), next) = futures::join!(shared.write(gathered), gather(&shared));
     }
 }

@@ -69,7 +69,7 @@ pub use crate::{slots::Space, state::CheckReport, stored::ChunkKey};
 /// The role that the `VERSION` file of a disk names.
 const ROLE: &str = "disk";
 /// Increases when a release can no longer read the format of earlier releases.
-const FORMAT_VERSION: u32 = 5;
+const FORMAT_VERSION: u32 = 6;
 
 /// The memory for a chunk at rest, with what its page and the allocator waste.
 const RECORD_BYTES: u64 = 50;

@@ -362,17 +362,26 @@ impl Log {
             .collect()
     }
 
-    /// Writes a batch and makes it durable. Must not be called concurrently.
+    /// Writes a batch and makes it durable. Must not be called concurrently. The payload ends with
+    /// `padding` bytes that need not be kept.
     pub(crate) async fn append(
         &self,
         entries: &[Vec<u8>],
         payload: &[SharedBuf],
+        padding: usize,
     ) -> io::Result<Appended> {
         let head_bytes = batch::head_blocks(entries) * BLOCK_BYTES as usize;
         let payload_bytes: usize = payload.iter().map(|piece| piece.len()).sum();
         let total = head_bytes + payload_bytes;
         let blocks = u32::try_from(total / BLOCK_BYTES as usize).map_err(io::Error::other)?;
         let (segment, at) = self.room(blocks).await?;
+        // The first bytes of a file say which segment it is.
+        let is_compact = at > 0 && batch::is_compact(entries, payload_bytes, padding);
+        let (head_bytes, total, blocks) = if is_compact {
+            (0, payload_bytes, 1)
+        } else {
+            (head_bytes, total, blocks)
+        };
         let mut buf = self.0.buffers.allocate(total);
         let mut offset = head_bytes;
         for piece in payload {
@@ -385,11 +394,16 @@ impl Log {
             segment: segment.number,
             batch,
         };
-        batch::seal(&mut buf, id, entries);
+        if is_compact {
+            batch::seal_compact(&mut buf, id, entries);
+        } else {
+            batch::seal(&mut buf, id, entries);
+        }
         let device = &self.0.device;
         let offset = u64::from(at) * u64::from(BLOCK_BYTES);
         let written = device.write_durably(segment.file(), offset, buf.freeze());
         written.await?;
+        crate::metrics::logged(total);
         let mut state = self.0.state.lock();
         state.next_batch += 1;
         if let Some((_, next)) = &mut state.current {

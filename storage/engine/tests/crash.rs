@@ -108,13 +108,13 @@ fn after_a_loss_of_power_at_any_time_acknowledged_updates_are_there() {
 
 /// These crashes must detect it when a slot becomes free too early (protocol E5).
 #[test]
-fn a_slot_that_is_reused_too_early_is_found_within_100_disks() {
-    let breaks = |seed: &u64| {
-        let disk = || run_disk_with(*seed, Some(Mistake::ReuseEarly));
-        std::panic::catch_unwind(disk).is_err()
+fn a_slot_that_is_reused_too_early_is_found() {
+    let breaks = |number: &u64| {
+        let case = Case::new(0, number % SEEDS, (1 + number / SEEDS) as i64, 0);
+        std::panic::catch_unwind(|| case.run_with(Some(Mistake::ReuseEarly))).is_err()
     };
-    let found = (0..100).find(breaks);
-    say!("ReuseEarly: found on disk {found:?}");
+    let found = (0..100 * SEEDS).find(breaks);
+    say!("ReuseEarly: found with crash {found:?}");
     assert!(found.is_some());
 }
 
@@ -231,13 +231,25 @@ impl Case {
     }
 
     fn run(&self) -> Run {
+        self.run_with(None)
+    }
+
+    fn run_with(&self, mistake: Option<Mistake>) -> Run {
         let (name, seed) = (self.script.name, self.seed);
         let (step, recovery_step) = (self.step, self.recovery_step);
         let _case = CaseOnPanic(format!("{name}.{seed}.{step}.{recovery_step}"));
         on_a_runtime(async {
-            let env = Env::seeded(seed);
+            let env = Env::seeded_with(seed, mistake);
             let chunks = self.script.chunks.len() as u32;
             let mut disk = TestDisk::start(&env, chunks).await;
+            if name == "freed_slots" {
+                // It needs a chunk from before the last checkpoint, whose slot nothing else holds.
+                let engine = disk.open().await;
+                follow(&env, &engine, &self.script, &disk.history)
+                    .await
+                    .unwrap();
+                engine.close().await;
+            }
             let power = PowerSwitch::failing_after(step);
             disk.crash(power.clone());
             let work = async {
@@ -265,12 +277,9 @@ impl Case {
 /// Runs one disk through several crashes.
 fn run_disk(seed: u64) -> Tally {
     let _case = CaseOnPanic(seed.to_string());
-    run_disk_with(seed, None)
-}
 
-fn run_disk_with(seed: u64, mistake: Option<Mistake>) -> Tally {
     on_a_runtime(async {
-        let env = Env::seeded_with(seed, mistake);
+        let env = Env::seeded(seed);
         let mut disk = TestDisk::start(&env, CHUNKS).await;
         for _ in 0..LIVES {
             let length = if env.random_below(6) == 0 { 1500 } else { 150 };

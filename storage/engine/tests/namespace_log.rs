@@ -249,3 +249,64 @@ async fn the_log_gets_space_that_files_do_not_and_the_disk_is_then_reported_as_f
     let refused = apply(&engine, key(2), 1, write_at(0, b"x"), b"x").await;
     assert!(matches!(refused, Err(EngineError::NoSpace { .. })));
 }
+
+/// The header of the batch lies in the padding of the block (protocol CC6).
+#[tokio::test(start_paused = true)]
+async fn most_small_appends_write_one_block() {
+    let mut chunk = Chunk::new(large_log()).await;
+    chunk.append(1).await;
+    chunk.device.take_writes();
+    for _ in 0..100 {
+        chunk.append(300).await;
+    }
+    let writes = chunk.device.take_writes();
+    let compact = writes.iter().filter(|(.., bytes)| *bytes == 4096).count();
+    assert!(compact >= 80 && writes.len() == 100, "{writes:?}");
+    chunk.verify().await;
+}
+
+/// The log wraps around many times, so compact batches are also folded, moved and left over.
+#[tokio::test(start_paused = true)]
+async fn small_appends_survive_a_loss_of_power_at_any_step() {
+    let mut chunk = Chunk::new(config()).await;
+    chunk.append(1).await;
+    for steps in 0..150 {
+        let (env, key) = (chunk.env.clone(), chunk.key);
+        chunk.engine.sync().await.unwrap();
+        let (power, mut sent) = (PowerSwitch::failing_after(steps), chunk.content.clone());
+        chunk.disk = chunk.disk.crash(&env, power.clone());
+        let appends = async {
+            chunk.engine = chunk.disk.open(&env, config()).await;
+            for version in chunk.version + 1.. {
+                let bytes = pattern(version.into(), 1 + version % 97);
+                sent.extend(&bytes);
+                put(
+                    &chunk.engine,
+                    key,
+                    version,
+                    chunk.content.len() as u32,
+                    &bytes,
+                )
+                .await;
+                chunk.content.extend(bytes);
+            }
+        };
+        tokio::select! { () = appends => {} () = power.failed() => {} }
+        chunk.disk = chunk.disk.crash(&env, PowerSwitch::lasting());
+        chunk.engine = chunk.disk.open(&env, config()).await;
+        if let Some(pending) = chunk.engine.get(key).unwrap().unwrap().pending {
+            chunk
+                .engine
+                .commit(key, pending.update_version, types::version::ChainVersion(1))
+                .await
+                .unwrap();
+        }
+        let found = read_all(&chunk.engine, key).await.unwrap();
+        assert!(found == chunk.content || found == sent, "{steps}");
+        (chunk.content, chunk.version) = (
+            found,
+            chunk.engine.get(key).unwrap().unwrap().commit_version.0,
+        );
+    }
+    assert!(chunk.version > 1000, "{}", chunk.version);
+}

@@ -54,6 +54,7 @@ pub(crate) struct Script {
 pub(crate) fn scripts() -> Vec<Script> {
     let script = |name, chunks| Script { name, chunks };
     vec![
+        script("freed_slots", vec![freed_slots()]),
         script("small_overwrites", vec![small_overwrites()]),
         script("unaligned_overwrites", vec![unaligned_overwrites()]),
         script("appends", vec![appends()]),
@@ -80,6 +81,11 @@ pub(crate) fn scripts() -> Vec<Script> {
 fn committed(steps: impl IntoIterator<Item = Step>) -> Vec<Step> {
     let pairs = steps.into_iter().map(|step| [step, Step::Commit]);
     pairs.flatten().collect()
+}
+
+/// Needs a slot just after one was replaced, which the disk still names.
+fn freed_slots() -> Vec<Step> {
+    committed([Step::Relocate, Step::Replace(70_000), Step::Replace(70_000)])
 }
 
 fn small_overwrites() -> Vec<Step> {

@@ -8,7 +8,7 @@ pub(crate) mod snapshots;
 
 use std::time::Duration;
 
-use client::{StorageClient, StorageOptions};
+use client::{Content, StorageClient, StorageOptions};
 use common::{
     buf::BufPool,
     env::{Env, Task},
@@ -24,12 +24,13 @@ use types::{
     version::ChainTableVersion,
 };
 
-pub(crate) use self::mount::{Mount, is_locked};
 use crate::{
     context::Context,
     history::{Action, Begun, CELL_BYTES, CELLS, Outcome, ROW_BYTES, cell_bytes, row_of},
     notes::Notes,
 };
+
+pub(crate) use self::mount::{Mount, is_locked};
 
 /// The table that contains all chains.
 pub const TABLE: ChainTableId = ChainTableId(1);
@@ -322,7 +323,10 @@ impl SimClient {
             }
             Action::Read => {
                 let buf = self.buffers.allocate(ROW_BYTES);
-                let (read, buf) = self.storage.read(inode, &layout, 0, buf).await;
+                let (read, buf) = self
+                    .storage
+                    .read(Content::Chunks(inode, &layout), 0, buf)
+                    .await;
                 read?;
                 self.saw(chunk, &buf)
             }

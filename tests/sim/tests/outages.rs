@@ -56,3 +56,13 @@ fn a_sample_of_seeds_with_outages_breaks_no_rule() {
         assert_eq!(jobs::run(seed, None).violations, [""; 0], "seed {seed}");
     }
 }
+
+#[test]
+fn an_outage_of_two_hours_loses_and_repeats_no_edit() {
+    for has_arrived in [false, true] {
+        assert_eq!(
+            outages::edits_in_an_outage(has_arrived),
+            Ok((vec![0o700, 0o777, 0o777], usize::from(!has_arrived)))
+        );
+    }
+}

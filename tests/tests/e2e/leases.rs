@@ -252,6 +252,9 @@ fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
     ));
     assert!(waited < SILENCE_LIMIT + Duration::from_secs(4));
     assert_eq!(fs::read(&path).expect("it can be read"), b"new");
+    let (own, wanted) = (fs::File::open(&path), rustix::process::FlockType::ReadLock);
+    rustix::process::fcntl_getlk(own.expect("it exists"), &wanted.into())
+        .expect("the locks of the dead host can be asked for");
 }
 
 /// A host is suspended while it has unsent data, and another one writes the same file

@@ -1,4 +1,4 @@
-//! Budgets of requests for many small files (protocol UN1 to UN3 and LE15), and what becomes of
+//! Budgets of requests for many small files (protocol UN1 to UN3 and JN1), and what becomes of
 //! attributes that a mount defers.
 
 use std::{
@@ -164,7 +164,7 @@ fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount(
 fn deferred_attributes_of_a_suspended_mount_undo_no_later_change_and_their_loss_is_reported() {
     let cluster = Cluster::up(&["--storage", "1"]);
     let own = SecondMount::new(&cluster);
-    let names = ["changed", "linked", "closed", "untouched"];
+    let names = ["changed", "written", "closed", "untouched"];
     let files = names.map(|name| {
         // The kernel does not look up names in a directory in which another lookup waits.
         fs::create_dir(own.path().join(name)).expect("it can be made");
@@ -181,13 +181,21 @@ fn deferred_attributes_of_a_suspended_mount_undo_no_later_change_and_their_loss_
     let paths = names.map(|name| cluster.mount().join(name).join("file"));
     process::signal(own.serving_pid(), Signal::STOP);
     let changed = fs::set_permissions(&paths[0], Permissions::from_mode(0o600))
-        .and_then(|()| fs::hard_link(&paths[1], paths[1].with_extension("link")))
+        .and_then(|()| {
+            File::options()
+                .append(true)
+                .open(&paths[1])?
+                .write_all(b"theirs")
+        })
         .and_then(|()| fs::set_permissions(&paths[2], Permissions::from_mode(0o400)));
+    let changed = changed.and_then(|()| File::open(&paths[1])?.sync_all());
     process::signal(own.serving_pid(), Signal::CONT);
     changed.expect("they wait for the end of the write lease");
 
-    let [changed, linked, closed, untouched] = files;
-    for file in [changed, linked] {
+    let [changed, written, closed, untouched] = files;
+    for file in [changed, written] {
+        file.set_permissions(Permissions::from_mode(0o4755))
+            .expect_err("it may rely on what is lost");
         let error = file.sync_all().expect_err("the mode is lost");
         assert_eq!(error.raw_os_error(), Some(Errno::IO.raw_os_error()));
         file.sync_all().expect("it is reported once");

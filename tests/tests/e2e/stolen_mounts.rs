@@ -181,7 +181,6 @@ fn succeeding(
         ask_chains: false,
         count_holes: false,
         modified: types::inode::Modified::Now,
-        attributes: None,
     };
     let lock = FileLock {
         first: 0,
@@ -205,7 +204,7 @@ fn succeeding(
         Open: meta::OpenRequest { inode, read: false, session };
         SetAttr: change(meta::AttrChange { mode: Some(0o777), ..Default::default() });
         SetAttr: change(meta::AttrChange { length: Some(0), ..Default::default() });
-        Sync: meta::SyncRequest { inode, session, length: Some(report), durable: false };
+        Sync: meta::SyncRequest { inode, session, length: Some(report), durable: false, edits: Vec::new() };
         SetXattr: meta::SetXattrRequest { inode, name: b"user.a".to_vec(), value: new(), mode: meta::XattrMode::Any };
         SetLock: meta::SetLockRequest { inode, owner: LockOwner(1), change: meta::LockChange::Lock(lock), is_last_attempt: true };
         Link: meta::LinkRequest { inode, session, parent: own, name: new() };
@@ -234,12 +233,11 @@ fn closes_with(
         session: SessionId(7),
         length: Some(report),
         keeps_removed: false,
+        edits: Vec::new(),
     };
     let one = attacker.meta::<meta::Close>(who, &close);
-    let all = attacker.meta::<meta::CloseAll>(who, &vec![close]);
-    let mut closed = one
-        .into_iter()
-        .chain(all.ok().flatten().into_iter().flatten());
+    let all = attacker.meta::<meta::Batch>(who, &vec![meta::JournalEntry::Close(close)]);
+    let mut closed = one.into_iter().chain(all.into_iter().flatten().flatten());
     closed.any(|inode| inode.length() == report.end)
 }
 
@@ -587,6 +585,7 @@ fn a_stolen_mount_cannot_end_the_session_of_another_key() {
         session,
         length: None,
         keeps_removed: false,
+        edits: Vec::new(),
     };
     let open = meta::OpenRequest {
         inode,

@@ -10,7 +10,7 @@
 //! | notice, new term | invalid, which `MetaLeases` say | | `None`, or invalid |
 //! | open with a lease (`begin_lease`) | | | `Held` |
 //! | write (`wrote`) | | one more | |
-//! | setattr under the lease (`defer`) | | one more | |
+//! | setattr under the lease (`edit`) | | one more | |
 //! | report (`reported`) | as for a reply | those before it end | |
 //! | truncate (`truncated`) | as for a reply | all end | |
 //! | close begins (`return_lease`) | | | `Held` becomes `Returning` |
@@ -22,19 +22,20 @@
 
 mod queries;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use client::{Layers, Since};
 use common::env::Instant;
 use types::{
     id::SessionId,
     inode::{Inode, Modified, signed},
-    rpc::meta::{LengthReport, Ownership},
+    lease::CUT_OFF,
+    rpc::meta::{Edit, EditChange, LengthReport},
     user::Identity,
     version::TruncateVersion,
 };
 
-use super::deferred::Deferred;
+use super::edits::Edits;
 
 /// Attributes as a metadata server has sent them.
 #[derive(Clone, Debug)]
@@ -158,6 +159,7 @@ pub(crate) struct Draft {
     pub(crate) session: Option<SessionId>,
     pub(crate) identity: Identity,
     pub(crate) report: LengthReport,
+    pub(crate) edits: Vec<Edit>,
     /// How many writes the report covers.
     written: u64,
     /// `InodeState::modifications`.
@@ -167,10 +169,10 @@ pub(crate) struct Draft {
 impl Draft {
     /// On whose behalf a handle of `user` sends it.
     pub(crate) fn sender<'a>(&'a self, user: &'a Identity) -> &'a Identity {
-        if self.report.attributes.is_some() {
-            &self.identity
-        } else {
+        if self.edits.is_empty() {
             user
+        } else {
+            &self.identity
         }
     }
 
@@ -180,17 +182,17 @@ impl Draft {
         inode.truncate_version() == self.report.truncate_version && inode.length() < self.report.end
     }
 
-    /// Whether this answer of the metadata server lacks the deferred attributes of the report
-    /// (protocol LE15).
-    pub(crate) fn lacks_attributes(&self, inode: &Inode) -> bool {
-        self.report.attributes.is_some_and(|deferred| {
-            let mut wanted = inode.clone();
-            deferred.apply(&mut wanted);
-            // Otherwise a later write has replaced the time.
-            let keeps_mtime = self.report.modified == Modified::Before;
-            Ownership::of(&wanted) != Ownership::of(inode)
-                || wanted.times.atime_ns != inode.times.atime_ns
-                || keeps_mtime && wanted.times.mtime_ns != inode.times.mtime_ns
+    /// Whether this answer of the metadata server lacks edits of the report (protocol JN8).
+    pub(crate) fn lacks_edits(&self, inode: &Inode, now_ns: u64) -> bool {
+        let version = inode.rare.attribute_version;
+        self.edits.last().is_some_and(|last| {
+            // The reply to a repeated close can show what others have changed after the first one.
+            // Their requests only count the version up. Their edits hide this one, but cannot have
+            // got ahead of it unless this client was silent for long (protocol DU1).
+            let is_young = Duration::from_nanos(now_ns.saturating_sub(last.at_ns)) < CUT_OFF / 2;
+            version
+                .checked_sub(last.at_ns)
+                .is_none_or(|since| since > 1000 && !is_young)
         })
     }
 }
@@ -226,13 +228,12 @@ pub(crate) struct InodeState {
     /// The sessions with which the server has given a write lease. They count there until they end
     /// or are given back, also in later terms.
     leased_sessions: Vec<SessionId>,
-    /// The truncate version and the length that the metadata server has on stable storage.
-    durable: Option<(TruncateVersion, u64)>,
+
     /// The modification time for the next report, and how often it was set. `Before` if nothing was
     /// written since the last one.
     modified: Modified,
     modifications: u64,
-    deferred: Option<Deferred>,
+    edits: Option<Edits>,
     /// Writes so far, and how many of them the last report covered.
     written: u64,
     reported: u64,
@@ -268,10 +269,10 @@ impl InodeState {
             unended_truncate: None,
             lease: WriteLease::None,
             leased_sessions: Vec::new(),
-            durable: None,
+
             modified: Modified::Before,
             modifications: 0,
-            deferred: None,
+            edits: None,
             written: 0,
             reported: 0,
             sessions: BTreeMap::new(),
@@ -370,13 +371,11 @@ impl InodeState {
     /// Notes the time of a write under the write lease. Programs see it at once, and the next
     /// report contains it.
     pub(crate) fn modified_at(&mut self, now_ns: u64) {
-        let mut times = self.attributes.inode.times;
-        if let Some(Deferred { attributes, .. }) = &self.deferred {
-            (times.mtime_ns, times.ctime_ns) = (
-                attributes.mtime_ns.unwrap_or(times.mtime_ns),
-                times.ctime_ns.max(attributes.changed_ns),
-            );
-        }
+        let known = &self.attributes.inode;
+        let times = self
+            .edits
+            .as_ref()
+            .map_or(known.times, |_| self.edited(known.clone()).times);
         // The clock of the server may be ahead. The number is even, as in the record for the next
         // process.
         let now_ns = (now_ns.max(times.ctime_ns) | 1).saturating_add(1) & !1;
@@ -388,14 +387,22 @@ impl InodeState {
         });
     }
 
-    /// A program has set attributes that go with the next report. They include the earlier ones.
-    pub(crate) fn defer(&mut self, deferred: Deferred, sets_mtime: bool) {
-        if sets_mtime {
+    /// A program has changed attributes. That goes with the next report.
+    pub(crate) fn edit(&mut self, author: &Identity, edit: Edit) {
+        if matches!(&edit.change, EditChange::Attributes(it) if it.mtime.is_some()) {
             // Data that is sent later must not replace it.
             self.set_modified(Modified::Before);
         }
-        self.deferred = Some(deferred);
-        self.written += 1;
+        let edits = self.edits.get_or_insert_with(|| Edits {
+            author: author.clone(),
+            list: Vec::new(),
+        });
+        edits.list.push(edit);
+    }
+
+    /// Sets the edits of the previous process, or drops those that no server accepts.
+    pub(crate) fn replace_edits(&mut self, edits: Option<Edits>) -> Option<Edits> {
+        std::mem::replace(&mut self.edits, edits)
     }
 
     /// The metadata server has accepted the report and returned the inode.
@@ -424,8 +431,7 @@ impl InodeState {
 
     fn cover(&mut self, draft: &Draft) {
         self.reported = self.reported.max(draft.written);
-        self.deferred
-            .take_if(|it| Some(it.attributes) == draft.report.attributes);
+        self.edits.take_if(|it| it.list == draft.edits);
         if self.modifications == draft.modifications {
             self.modified = Modified::Before;
         }
@@ -437,11 +443,6 @@ impl InodeState {
     fn forget_ends(&mut self) {
         (self.end, self.sure_end) = (0, 0);
         (self.is_unsure, self.has_holes) = (false, false);
-    }
-
-    /// The metadata server has stored these attributes durably.
-    pub(crate) fn synced(&mut self, inode: &Inode) {
-        self.durable = Some((inode.truncate_version(), inode.length()));
     }
 
     /// The length was set here, so the ends of earlier writes no longer count.

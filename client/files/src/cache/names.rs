@@ -7,7 +7,7 @@ use std::{
 };
 
 use client::{MetaLeases, Since};
-use common::sync::Mutex;
+use common::{collect::shrink_sparse, sync::Mutex};
 use types::{
     dentry::{NAME_LENGTH_MAX, Name},
     fileset::SNAPSHOTS,
@@ -270,6 +270,7 @@ impl NameCache {
             !known.names.is_empty() || *id == in_use
         });
         table.kept = table.count;
+        shrink_sparse(&mut table.directories);
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use types::{id::InodeId, inode::Modified, version::TruncateVersion};
 
 use super::{
-    deferred::Deferred,
+    edits::Edits,
     inode::{InodeState, Unreported},
 };
 
@@ -84,8 +84,8 @@ struct Recorded {
     record: HandoverRecord,
     /// What the record says.
     content: Option<Unreported>,
-    /// The record of the deferred attributes, and what it says.
-    deferred: (HandoverRecord, Option<Deferred>),
+    /// The record of the edits, and what it says.
+    edits: (HandoverRecord, Option<Edits>),
 }
 
 impl SharedState {
@@ -97,7 +97,7 @@ impl SharedState {
                 state,
                 record,
                 content,
-                deferred: Default::default(),
+                edits: Default::default(),
             }),
         }
     }
@@ -122,23 +122,23 @@ impl SharedState {
         self.record(locked);
     }
 
-    /// Takes over the previous process's record of deferred attributes. To be called after
+    /// Takes over the previous process's record of edits. To be called after
     /// `resume`.
-    pub(crate) fn resume_deferred(&self, found: Found<(InodeId, Deferred)>) {
-        let (locked, deferred) = (&mut *self.locked.lock(), found.content.1);
-        locked.state.defer(deferred.clone(), false);
-        locked.deferred = (found.kept, Some(deferred));
+    pub(crate) fn resume_edits(&self, found: Found<(InodeId, Edits)>) {
+        let (locked, edits) = (&mut *self.locked.lock(), found.content.1);
+        locked.state.replace_edits(Some(edits.clone()));
+        locked.edits = (found.kept, Some(edits));
         self.record(locked);
     }
 
     fn record(&self, locked: &mut Recorded) {
-        let (inode, deferred) = (locked.state.attributes().inode.id, locked.state.deferred());
-        if deferred != locked.deferred.1.as_ref() {
-            let record = deferred.map(|it| {
+        let (inode, edits) = (locked.state.attributes().inode.id, locked.state.edits());
+        if edits != locked.edits.1.as_ref() {
+            let record = edits.map(|it| {
                 self.handover
-                    .keep_instead(Kind::Attributes, &(inode, it), &locked.deferred.0)
+                    .keep_instead(Kind::Attributes, &(inode, it), &locked.edits.0)
             });
-            locked.deferred = (record.unwrap_or_default(), deferred.cloned());
+            locked.edits = (record.unwrap_or_default(), edits.cloned());
         }
         let now = locked.state.unreported();
         let before = std::mem::replace(&mut locked.content, now);

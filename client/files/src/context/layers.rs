@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Found, Layers, StorageClient, is_outdated};
+use client::{Content, Found, Layers, StorageClient, is_outdated};
 use common::{
     buf::{Payload, RegisteredBuf},
     env::{Instant, Mistake},
@@ -123,7 +123,7 @@ impl Context {
         buf: RegisteredBuf,
     ) -> Result<(RegisteredBuf, Found), Status> {
         let (storage, length) = (self.storage()?, buf.len());
-        let reading = async { Ok(storage.read_layers(layers, false, offset, buf).await) };
+        let reading = async { Ok(storage.read(Content::Layers(layers), offset, buf).await) };
         // Another stack ends the read at once, because the chains of the old one may be away.
         let confirming = async {
             self.refresh_layers(file, began).await.map_err(Some)?;
@@ -166,7 +166,7 @@ impl Context {
             let read;
             (read, buf) = self
                 .storage()?
-                .read_layers(&layers, true, offset, buf)
+                .read(Content::FreshLayers(&layers), offset, buf)
                 .await;
             let version = Some(layers.stack().version);
             match read {

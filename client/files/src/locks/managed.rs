@@ -16,6 +16,7 @@ use super::{ALL, OnConflict, PAUSE_MAX, PAUSE_MIN};
 use crate::{
     locks::Locks,
     operation,
+    reports::Urgency,
     tables::{
         handles::{FileHandle, HandleId},
         lock_table::{LocalLock, OwnerOnFile, Return, Right, Wanted},
@@ -254,7 +255,7 @@ impl Locks {
             let mapped = self.collect_writes(file.user(), inode);
             operation::wait(self.ctx.env(), mapped).await?;
             self.writes.write_back(file).await?;
-            let reported = self.reports.report_sent(file).await;
+            let reported = self.reports.report_sent(file, Urgency::Awaited).await;
             if file.has_unreported() {
                 reported?;
             }

@@ -16,7 +16,7 @@ use crate::{
     cache::inode::InodeState,
     context::layers::Outdated,
     quotas::Extent,
-    reports::Durable,
+    reports::Urgency,
     tables::{handles::HandleId, open_file::OpenFile},
 };
 
@@ -138,7 +138,7 @@ impl FileSystem {
                 // After a durable report, the holes are counted only at the last close. A program
                 // that fills the range until then does not cause a count with each report.
                 let _exchange = self.ctx.lock_exchange(file).await?;
-                self.parts.reports.report(file, Durable::Yes).await?;
+                self.parts.reports.report(file, Urgency::Fsync).await?;
             }
             Ok(())
         })

@@ -1,6 +1,6 @@
 //! Attributes of inodes, and the space of the whole file system.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use client::Reply;
 use futures::future::BoxFuture;
@@ -9,8 +9,8 @@ use types::{
     inode::{Inode, Modified},
     limit::{LimitKind, LimitedDirectory},
     rpc::meta::{
-        AttrChange, CacheUse, GetAttr, InodeRequest, SetAttr, SetAttrRequest, SetLimitsRequest,
-        StatFs, StatFsReply,
+        AttrChange, CacheUse, Edit, EditChange, GetAttr, InodeRequest, SetAttr, SetAttrRequest,
+        SetLimitsRequest, StatFs, StatFsReply,
     },
     status::{Status, StatusCode},
     user::Identity,
@@ -18,12 +18,9 @@ use types::{
 
 use crate::{
     FileSystem,
-    cache::{
-        deferred::{self, Deferred},
-        inode::InodeState,
-    },
+    cache::{edits::takes_rights, inode::InodeState},
     operation,
-    reports::Durable,
+    reports::Urgency,
     tables::{handles::HandleId, open_file::OpenFile},
 };
 
@@ -148,7 +145,10 @@ impl FileSystem {
             if change == AttrChange::default() {
                 return self.existing(identity, inode).await;
             }
-            if let Some(changed) = self.defer(identity, inode, &change).await? {
+            if let Some(changed) = self
+                .edit(identity, inode, EditChange::Attributes(change.clone()))
+                .await?
+            {
                 return Ok(changed);
             }
             let handle = handle.and_then(|handle| self.ctx.handles.file(handle).ok());
@@ -167,65 +167,50 @@ impl FileSystem {
         })
     }
 
-    /// Leaves a change to the next report of a file, if that is possible (protocol LE15). Returns
-    /// the new attributes.
-    async fn defer(
+    /// Puts a change into the journal, if that is possible (protocol JN2). Returns the new
+    /// attributes.
+    pub(super) async fn edit(
         &self,
         identity: &Identity,
         inode: InodeId,
-        change: &AttrChange,
+        change: EditChange,
     ) -> Result<Option<Inode>, Status> {
-        let Some(file) = self
-            .ctx
-            .files
-            .get(inode)
-            .filter(|file| self.parts.closes.closes_early(file) && file.top().is_some())
-        else {
+        let may_edit = |file: &Arc<OpenFile>| {
+            self.parts.closes.may_edit.load(Ordering::Relaxed) && file.has_write_lease(self.leases())
+// Otherwise a snapshot would not ask for the edit (protocol LY6).
+&& file.top().is_some() && !self.ctx.journal.is_behind(self.env().now())
+        };
+        let Some(file) = self.ctx.files.get(inode).filter(may_edit) else {
             return Ok(None);
         };
-        // So the known attributes have the result of each earlier report.
+        // So the known attributes have the result of each earlier report, and no close is under
+        // way.
         let _exchange = self.ctx.lock_exchange(&file).await?;
         let shown = || file.own_attributes(self.leases()).map(|(inode, _)| inode);
         let (user, Some(before)) = (self.acting(identity), shown()) else {
             return Ok(None);
         };
-        // A grant decides which owners files can get.
-        if self.grant().is_some()
-            && (change.uid.is_some_and(|it| it != before.uid)
-                || change.gid.is_some_and(|it| it != before.gid))
+        let (edit, mut after) = (
+            Edit::new(&before, change, self.env().wall().0),
+            before.clone(),
+        );
+        edit.apply(&mut after);
+        if self.ctx.errors.unseen(inode).is_some()
+            || !edit.is_next(&before)
+            || !edit.is_allowed(&user, &before)
+            || takes_rights(&before, &after, user.uid)
         {
             return Ok(None);
         }
-        let is_deferred = file.state.apply(|state| {
-            let earlier = state.deferred();
-            // Under the lock, because the lease may have been recalled meanwhile.
-            let is_own = state.holds_lease()
-                && state
-                    .writer()
-                    .is_some_and(|(_, writer)| writer.uid == identity.uid);
-            let attributes = deferred::add(
-                earlier.map(|it| it.attributes),
-                &before,
-                &user,
-                change,
-                self.env().wall().0,
-            );
-            let attributes =
-                attributes.filter(|_| is_own && earlier.is_none_or(|it| it.identity == *identity));
-            attributes
-                .map(|attributes| {
-                    state.defer(
-                        Deferred {
-                            identity: identity.clone(),
-                            attributes,
-                        },
-                        change.mtime.is_some(),
-                    )
-                })
-                .is_some()
-        });
-        // If the lease has ended just now, the caller sends the same change after the report.
-        Ok(shown().filter(|_| is_deferred))
+        let is_first = !file.has_edits();
+        // Under the lock, because the lease may have been recalled meanwhile.
+        let added = file
+            .state
+            .apply(|it| it.accepts_edit(identity).then(|| it.edit(identity, edit)));
+        if added.is_some() && is_first {
+            self.parts.reports.commit_edits_soon(&file);
+        }
+        Ok(added.map(|()| shown().unwrap_or(after)))
     }
 
     /// Sends a change of attributes, in the right order with the writes of the file.
@@ -253,10 +238,12 @@ impl FileSystem {
             self.ctx
                 .change_inode::<SetAttr>(identity, file.inode, request)
         );
-        match request.change.length {
+        let changed = match request.change.length {
             Some(_) => self.parts.writes.under_locks(file, changing).await,
             None => changing.await,
-        }
+        };
+        // It may have run, and then an edit of the known attributes would be refused.
+        changed.inspect_err(|_| file.state.apply(InodeState::invalidate_attributes))
     }
 
     async fn change_in_order(
@@ -302,8 +289,8 @@ impl FileSystem {
         let must_wait = is_truncate || has_privileges || request.change.flags.is_some();
         if !must_wait && file.may_defer(self.leases()) {
             let exchange = self.ctx.lock_exchange(file).await?;
-            if file.has_deferred() {
-                self.parts.reports.report(file, Durable::No).await?;
+            if file.has_edits() {
+                self.parts.reports.report(file, Urgency::Awaited).await?;
             }
             let changed = self.send_change(identity, file, request);
             file.learn(&changed.await?);
@@ -319,7 +306,7 @@ impl FileSystem {
         let _exchange = self.ctx.lock_exchange(file).await?;
         // Earlier writes are reported first. A later report would overwrite a time that is set now,
         // and a truncate must know how much there is to cut.
-        self.parts.reports.report(file, Durable::No).await?;
+        self.parts.reports.report(file, Urgency::Awaited).await?;
         let changed = self.send_change(identity, file, request);
         let changed = changed.await;
         match &changed {

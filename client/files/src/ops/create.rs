@@ -85,12 +85,7 @@ impl FileSystem {
                 session,
                 layout: None,
             };
-            if !options.is_exclusive && !name.is_empty() {
-                self.parts
-                    .reports
-                    .report_deferred_of(identity, parent, name)
-                    .await?;
-            }
+
             let before = self.before_open();
             let Reply {
                 value:

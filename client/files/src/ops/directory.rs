@@ -247,7 +247,7 @@ impl FileSystem {
         }))
     }
 
-    /// fsync(2) of a directory. Its names are durable already, so this only checks that it exists.
+    /// fsync(2) of a directory. Its names are durable already, so this waits for the journal.
     ///
     /// # Errors
     /// `Stale` when the directory was removed.
@@ -257,11 +257,8 @@ impl FileSystem {
         inode: InodeId,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            self.parts
-                .reports
-                .sync_inode(identity, inode)
-                .await
-                .map(|_inode| ())
+            self.ctx.commit_edits(&|_, _| true).await?;
+            self.parts.reports.sync_inode(identity, inode).await
         })
     }
 }

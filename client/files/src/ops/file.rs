@@ -142,12 +142,12 @@ impl FileSystem {
         access: Access,
     ) -> BoxFuture<'a, Result<Opened, Status>> {
         Box::pin(async move {
-            self.parts.reports.report_deferred(inode).await?;
             let needs_session = access.writes() || access == Access::Execute;
             let session = needs_session.then(|| self.ctx.new_session());
             let asked = self.before_open();
             let opened = match (access, session) {
                 (Access::Execute, Some(session)) => {
+                    self.ctx.closings.hurry_for(inode);
                     // The kernel asks for its capabilities next.
                     self.parts.writes.settle_closed(inode).await?;
                     let request = RunRequest { inode, session };
@@ -616,6 +616,7 @@ impl FileSystem {
             let file = &handle.file;
             self.parts.writes.write_back(file).await?;
             if file.may_defer(self.leases()) && file.has_durable_length() {
+                self.ctx.commit_edits(&|_, _| true).await?;
                 self.ctx.errors.synced(file.inode, &handle.errors)?;
                 return file.check_kept();
             }

@@ -220,7 +220,6 @@ impl FileSystem {
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<NewName, Status>> {
         Box::pin(async move {
-            self.parts.reports.report_deferred(inode).await?;
             let file = self.ctx.files.get(inode);
             if let Some(file) = file.as_ref().filter(|file| file.is_dirty())
                 && self.parts.quotas.enters_quota(inode, parent).await
@@ -325,11 +324,6 @@ impl FileSystem {
         is_temporary: bool,
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
-            // In a sticky directory, the owner of the file matters.
-            self.parts
-                .reports
-                .report_deferred_of(identity, parent, name)
-                .await?;
             let removing = self.removing(identity, parent, name).await;
             let request = UnlinkRequest {
                 parent,
@@ -408,10 +402,7 @@ impl FileSystem {
                 );
                 return Err(Status { message, ..status });
             }
-            self.parts
-                .reports
-                .report_deferred_of(identity, new_parent, new_name)
-                .await?;
+
             let removing = if mode.replaces() {
                 Some(self.removing(identity, new_parent, new_name).await)
             } else {
@@ -487,7 +478,7 @@ impl FileSystem {
         );
         if let Some(file) = inode.and_then(|inode| self.ctx.files.get(inode)) {
             let in_order = async {
-                let _exchange = file.exchange.lock().await;
+                let _exchange = self.ctx.lock_exchange(&file).await;
                 request.as_mut().await
             };
             if let Ok(reply) = self.env().timeout(ORDER_LIMIT, in_order).await {

@@ -137,7 +137,6 @@ impl FileSystem {
                     ask_chains: false,
                     count_holes: false,
                     modified: Modified::Now,
-                    attributes: None,
                 },
                 parent,
                 name: name.to_vec(),

@@ -4,88 +4,82 @@ pub(crate) mod batch;
 pub(crate) mod ranges;
 
 use client::Found;
-use common::buf::RegisteredBuf;
-use futures::future::BoxFuture;
-use types::status::{Status, StatusCode};
+use common::buf::{ProgramBuf, RegisteredBuf};
+use types::status::Status;
 
 use crate::{FileSystem, read::Freshness, tables::handles::HandleId};
 
+/// Where the bytes of a read go. A number stands for a buffer with `Freshness::Current`.
+#[derive(Debug)]
+pub enum ReadInto {
+    /// A new buffer for up to so many bytes.
+    Buffer(u32, Freshness),
+    /// The memory of a program, for a range of one chunk, as fresh as `Freshness::UpToEnd`. **A
+    /// late replica may write to it until the caller has ended the loan.** Unless the bytes are
+    /// `Landed::There`, its content is undefined.
+    Program(ProgramBuf),
+}
+
+impl From<u32> for ReadInto {
+    fn from(length: u32) -> Self {
+        Self::Buffer(length, Freshness::Current)
+    }
+}
+
+/// The result of a read.
+#[derive(Debug)]
+pub struct Read {
+    /// Fewer than were asked for at the end of the file. `None` if there are none, or if they are
+    /// in the memory of the program.
+    pub bytes: Option<RegisteredBuf>,
+    /// Whether some lie in a hole.
+    pub found: Found,
+    /// Whether they are in the memory of the program.
+    pub landed: Landed,
+}
+
+/// Where the bytes of a read are, and why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Landed {
+    /// All are in the memory of the program.
+    There,
+    /// In a buffer, because of the transport or because another replica was asked.
+    InBuffer,
+    /// In a buffer, because the caller wanted one, or the read needed more than the chains.
+    Assembled,
+}
+
 impl FileSystem {
-    /// Reads up to `length` bytes at `offset`. Returns fewer bytes at the end of the file, and
-    /// `None` when there are none.
+    /// Reads from an open file at `offset`.
     ///
     /// # Errors
     /// `BadSession` when the handle is not open; `Stale` when the file was removed and its content
     /// is gone; `DataLost` when the file has lost a chunk of the range.
-    pub fn read<'a>(
-        &'a self,
+    pub async fn read(
+        &self,
         handle: HandleId,
         offset: u64,
-        length: u32,
-    ) -> BoxFuture<'a, Result<Option<RegisteredBuf>, Status>> {
-        Box::pin(async move {
-            let freshness = Freshness::Current;
-            let read = self
-                .parts
-                .reads
-                .read_file(handle, offset, length, freshness)
-                .await?;
-            Ok(read.0)
-        })
-    }
-
-    /// Does the same as [`read`](Self::read) for a caller that does not know how long the file is
-    /// now. If the range goes beyond the end that is known here, the metadata server is asked for
-    /// the length first, because another client may have appended to the file. Also returns whether
-    /// a part of the bytes lies in a hole.
-    ///
-    /// # Errors
-    /// As `read`.
-    pub fn read_up_to_end<'a>(
-        &'a self,
-        handle: HandleId,
-        offset: u64,
-        length: u32,
-    ) -> BoxFuture<'a, Result<(Option<RegisteredBuf>, Found), Status>> {
-        Box::pin(async move {
-            let open = self.ctx.handles.file(handle)?;
-            if offset.saturating_add(u64::from(length)) > open.file.length() {
-                match Box::pin(self.ctx.fetch(&open.identity, &open.file)).await {
-                    Ok(_) => {}
-                    // The file was removed. What is known of it does not change any more.
-                    Err(status) if status.code == StatusCode::Stale => {}
-                    Err(status) => return Err(status),
+        into: impl Into<ReadInto>,
+    ) -> Result<Read, Status> {
+        let (length, freshness) = match into.into() {
+            ReadInto::Buffer(length, freshness) => (length, freshness),
+            ReadInto::Program(into) => {
+                let length = u32::try_from(into.len()).unwrap_or(u32::MAX);
+                if let Some(read) = self.land(handle, offset, into).await? {
+                    return Ok(read);
                 }
+                (length, Freshness::UpToEnd)
             }
-            let freshness = Freshness::Current;
-            self.parts
-                .reads
-                .read_file(handle, offset, length, freshness)
-                .await
-        })
-    }
-
-    /// Does the same as [`read`](Self::read) for a [`PageCache`](crate::PageCache). This is faster
-    /// for files that are read in order, because the bytes may have been read ahead, up to a second
-    /// ago. What was written by other clients before the file was opened or locked here is always
-    /// seen.
-    ///
-    /// # Errors
-    /// As `read`.
-    pub fn read_for_cache<'a>(
-        &'a self,
-        handle: HandleId,
-        offset: u64,
-        length: u32,
-    ) -> BoxFuture<'a, Result<Option<RegisteredBuf>, Status>> {
-        Box::pin(async move {
-            let freshness = Freshness::Cached;
-            let read = self
-                .parts
-                .reads
-                .read_file(handle, offset, length, freshness)
-                .await?;
-            Ok(read.0)
+        };
+        let (bytes, found) = self
+            .parts
+            .reads
+            .read_file(handle, offset, length, freshness)
+            .await?;
+        Ok(Read {
+            bytes,
+            found,
+            landed: Landed::Assembled,
         })
     }
 }

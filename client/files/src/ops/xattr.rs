@@ -4,9 +4,10 @@ use futures::future::BoxFuture;
 use types::{
     acl::Acls,
     id::InodeId,
+    inode::Inode,
     rpc::meta::{
-        GetXattr, InodeRequest, ListXattrs, RemoveXattr, SetXattr, SetXattrRequest, XattrMode,
-        XattrRequest,
+        EditChange, GetXattr, InodeRequest, ListXattrs, RemoveXattr, SetXattr, SetXattrRequest,
+        XattrMode, XattrRequest,
     },
     status::{Status, StatusCode},
     user::Identity,
@@ -34,6 +35,32 @@ impl FileSystem {
             self.parts.writes.settle_closed(inode).await?;
             self.ctx.ask::<GetXattr>(identity, &request).await
         })
+    }
+
+    /// The value of an extended attribute if no server has to be asked: `Some(None)` if there is
+    /// none. Inodes contain their ACLs, and say whether they have other attributes.
+    pub fn cached_xattr(&self, inode: InodeId, name: &[u8]) -> Option<Option<Vec<u8>>> {
+        check_name(name).ok()?;
+        let value =
+            |known: &Inode| (Acls::is_one(name) || !known.has_extras()).then(|| known.acl(name));
+        // The kernel asks for capabilities before each write and chown, and no edit sets them.
+        if name.starts_with(b"security.") {
+            self.ctx.cache.valid(inode, |known, _| value(known))?
+        } else {
+            self.with_edits(inode, value)?
+        }
+    }
+
+    /// Whether an inode is known to have no extended attribute.
+    pub fn lacks_xattrs(&self, inode: InodeId) -> bool {
+        self.with_edits(inode, |it| it.acls.is_empty() && !it.has_extras()) == Some(true)
+    }
+
+    fn with_edits<T>(&self, inode: InodeId, question: impl FnOnce(&Inode) -> T) -> Option<T> {
+        match self.ctx.files.get(inode).filter(|file| file.has_edits()) {
+            Some(file) => Some(question(&file.own_attributes(self.leases())?.0)),
+            None => self.ctx.cache.valid(inode, |known, _| question(known)),
+        }
     }
 
     /// The names of all extended attributes.
@@ -67,13 +94,22 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             check_name(name)?;
+            // The next process could not repeat the other modes (protocol JN7).
+            if mode == XattrMode::Any
+                && let Some(change) = EditChange::of_xattr(name, value)
+                && self.edit(identity, inode, change).await?.is_some()
+            {
+                return Ok(());
+            }
             let request = SetXattrRequest {
                 inode,
                 name: name.to_vec(),
                 value: value.to_vec(),
                 mode,
             };
-            if let Some(file) = self.ctx.files.get(inode) {
+            if name.starts_with(b"security.")
+                && let Some(file) = self.ctx.files.get(inode)
+            {
                 // A later report of these writes would remove a capability that is set now.
                 self.parts.writes.report_writes(&file).await?;
             }

@@ -1,21 +1,19 @@
 //! The end of a session at the metadata server, with the last report of its file (protocol L1).
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use discovery::OPERATION_LIMIT;
 use types::{
     id::{InodeId, SessionId},
-    inode::Inode,
-    lease::CUT_OFF,
-    rpc::meta::{Close, CloseRequest, Open, OpenRequest},
+    rpc::meta::{Close, CloseRequest, JournalEntry, Open, OpenRequest},
     status::Retry,
     user::Identity,
 };
 
 use crate::{
     cache::inode::Draft,
-    reports::{check_attributes, lose_attributes, note_removed},
-    sessions::{Sessions, batches::Together},
+    reports::{Urgency, check_edits, lose_edits, note_removed},
+    sessions::Sessions,
     tables::open_file::{HeldSession, OpenFile},
 };
 
@@ -44,7 +42,8 @@ impl Sessions {
         let (this, identity) = (self.clone(), identity.clone());
         self.ctx.start_closing(inode, async move {
             let HeldSession { id, kept } = session;
-            this.end_session(&identity, inode, id, None).await;
+            this.end_session(&identity, inode, id, None, Urgency::Awaited)
+                .await;
             drop(kept);
         });
     }
@@ -81,12 +80,13 @@ impl Sessions {
         identity: &Identity,
         inode: InodeId,
         session: SessionId,
-        closed: Option<(&OpenFile, Option<&Together>)>,
+        file: Option<&OpenFile>,
+        urgency: Urgency,
     ) {
         for _ in 0..CLOSES_MAX {
             // This cannot fail, because the semaphore is never closed.
             let _turn = self.ending.acquire().await;
-            let end = self.try_end_session(identity, inode, session, closed);
+            let end = self.try_end_session(identity, inode, session, file, urgency);
             // In a box, so that those who wait for their turn do not have its memory.
             if Box::pin(end).await {
                 return;
@@ -104,9 +104,9 @@ impl Sessions {
         identity: &Identity,
         inode: InodeId,
         session: SessionId,
-        closed: Option<(&OpenFile, Option<&Together>)>,
+        file: Option<&OpenFile>,
+        urgency: Urgency,
     ) -> bool {
-        let (file, together) = closed.unzip();
         let draft = file.and_then(OpenFile::draft);
         let identity = &draft
             .as_ref()
@@ -117,10 +117,18 @@ impl Sessions {
             session,
             length: draft.as_ref().map(|draft| draft.report),
             keeps_removed: false,
+            edits: draft
+                .as_ref()
+                .map(|it| it.edits.clone())
+                .unwrap_or_default(),
         };
-        let ended = match together.flatten() {
-            Some(together) => together.end(identity, &request).await,
-            None => None,
+        let ended = match urgency {
+            Urgency::Background => {
+                self.reports
+                    .send_in_batch(identity, JournalEntry::Close(request.clone()))
+                    .await
+            }
+            Urgency::Awaited | Urgency::Fsync => None,
         };
         let ended = match ended {
             Some(inode) => Ok(inode),
@@ -138,9 +146,7 @@ impl Sessions {
                         // user may have no right to write.
                         return self.report_again(file, &draft).await;
                     }
-                    if !self.may_show_later_changes(&draft, &inode) {
-                        check_attributes(&self.ctx, &draft, &inode);
-                    }
+                    check_edits(&self.ctx, file, &draft, &inode);
                     file.state.apply(|it| it.closed(&draft, &inode));
                 }
                 return true;
@@ -155,21 +161,9 @@ impl Sessions {
         tracing::debug!(inode = inode.0, %status, "close");
         if let (Some(file), Some(draft)) = (file, draft) {
             note_removed(file, &draft, &status);
-            if file.has_deferred() {
-                lose_attributes(&self.ctx, inode, &status.message);
-            }
+            lose_edits(&self.ctx, file, &status.message);
         }
         true
-    }
-
-    /// The result of a close is not stored, so the reply to a retry can show what others have
-    /// changed since the first attempt. They cannot have got ahead of that attempt unless this
-    /// client was silent for a long time (protocol DU1).
-    fn may_show_later_changes(&self, draft: &Draft, inode: &Inode) -> bool {
-        draft.report.attributes.is_some_and(|deferred| {
-            let age = self.ctx.env().wall().0.saturating_sub(deferred.changed_ns);
-            Duration::from_nanos(age) < CUT_OFF / 2 && inode.times.ctime_ns > deferred.changed_ns
-        })
     }
 
     /// Reports the length of a file with another session, whatever the rights of the user are.
@@ -198,6 +192,7 @@ impl Sessions {
             session,
             length: Some(draft.report),
             keeps_removed: false,
+            edits: Vec::new(),
         };
         let closed = self
             .ctx
@@ -205,7 +200,7 @@ impl Sessions {
             .await;
         match &closed {
             Ok(inode) => {
-                check_attributes(&self.ctx, draft, inode);
+                check_edits(&self.ctx, file, draft, inode);
                 file.state.apply(|it| it.closed(draft, inode));
             }
             Err(_) => self.end_session_later(&own, file.inode, session),

@@ -3,10 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::AtomicUsize,
     time::Duration,
 };
 
-use client::{Found, StorageClient};
+use client::{Content, Found, StorageClient};
 use common::{
     buf::RegisteredBuf,
     env::{Env, Instant},
@@ -61,21 +62,34 @@ impl Uses {
         offset: u64,
         buf: RegisteredBuf,
     ) -> (Result<Found, Status>, RegisteredBuf) {
-        let Some(set) = file.data_set else {
-            return match file.layers() {
-                Some(layers) => Box::pin(storage.read_layers(&layers, false, offset, buf)).await,
-                None => storage.read(file.inode, &file.layout, offset, buf).await,
-            };
-        };
+        if file.data_set.is_none() {
+            let layers = file.layers();
+            return storage
+                .read(file.content(layers.as_deref()), offset, buf)
+                .await;
+        }
         // In a box, because ordinary reads should not carry its memory.
-        Box::pin(self.read_object(storage, file, set, offset, buf)).await
+        Box::pin(self.read_object(storage, file, offset, buf)).await
+    }
+
+    /// Counts a read, if the file belongs to a data set.
+    pub(crate) fn count(&self, file: &OpenFile, bytes: u64, missed: u64) {
+        if let Some(set) = file.data_set {
+            let mut read = self.read.lock();
+            let sum = read.sets.entry(set).or_default();
+            sum.read_bytes += bytes;
+            sum.missed_bytes += missed;
+            if read.files.len() < SAMPLE {
+                read.files.insert(file.inode);
+            }
+        }
     }
 
     async fn read_object(
         &self,
         storage: &StorageClient,
         file: &OpenFile,
-        set: InodeId,
+
         offset: u64,
         buf: RegisteredBuf,
     ) -> (Result<Found, Status>, RegisteredBuf) {
@@ -86,23 +100,15 @@ impl Uses {
         let hurried = earlier
             .as_ref()
             .map(|_| storage.until(now + REPEATED_WITHIN / 4));
-        let read = hurried.as_ref().unwrap_or(storage).read_or_fetch(
-            file.inode,
-            &file.layout,
-            offset,
-            buf,
-        );
-        let (missed, buf) = read.await;
-        match &missed {
-            Ok(missed) => {
-                let mut read = self.read.lock();
-                let sum = read.sets.entry(set).or_default();
-                sum.read_bytes += length;
-                sum.missed_bytes += *missed as u64;
-                if read.files.len() < SAMPLE {
-                    read.files.insert(file.inode);
-                }
-            }
+        let missed = AtomicUsize::new(0);
+        let object = Content::Object(file.inode, &file.layout, &missed);
+        let (found, buf) = hurried
+            .as_ref()
+            .unwrap_or(storage)
+            .read(object, offset, buf)
+            .await;
+        match &found {
+            Ok(_) => self.count(file, length, missed.into_inner() as u64),
             Err(status) => match earlier {
                 Some((_, earlier)) => return (Err(earlier), buf),
                 None if status.retry() != Retry::Never || discovery::is_silence(status.code) => {
@@ -113,6 +119,6 @@ impl Uses {
                 None => {}
             },
         }
-        (missed.map(|_| Found::All), buf)
+        (found, buf)
     }
 }

@@ -193,10 +193,7 @@ impl OpenFile {
             *length = here.max(*length);
         }
         inode.times.written(now_ns);
-        if let Some(deferred) = self.state.get(|state| Some(state.deferred()?.attributes)) {
-            deferred.apply(&mut inode);
-        }
-        inode
+        self.state.get(|state| state.edited(inode))
     }
 
     /// The data of the file, if it counts for a quota or a cache.
@@ -280,8 +277,8 @@ impl OpenFile {
     }
 
     /// Whether programs have set attributes that the metadata server does not know of.
-    pub(crate) fn has_deferred(&self) -> bool {
-        self.state.get(|state| state.deferred().is_some())
+    pub(crate) fn has_edits(&self) -> bool {
+        self.state.get(|state| state.edits().is_some())
     }
 
     /// What to report about them.

@@ -135,6 +135,7 @@ async fn a_write_that_a_truncate_has_cut_does_not_read_as_zeros() {
             .read(handle, 0, 2 << 20)
             .await
             .unwrap()
+            .bytes
             .unwrap();
         assert_eq!(read.len(), expected.len());
         assert!(*read == *expected);

@@ -71,7 +71,7 @@ impl Fixture {
 
     async fn read(&self, handle: HandleId, offset: u64, length: u32) -> Vec<u8> {
         let read = self.files.read(handle, offset, length).await.unwrap();
-        read.map(|bytes| bytes.to_vec()).unwrap_or_default()
+        read.bytes.map(|bytes| bytes.to_vec()).unwrap_or_default()
     }
 
     fn buffered(&self) -> usize {

@@ -50,11 +50,19 @@ async fn disconnect_closes_a_file_with_two_handles_once() {
 async fn a_read_at_the_end_finds_out_how_long_the_file_is_now() {
     let fixture = fixture().await;
     let handle = fixture.open(Access::Read).await;
-    let read = fixture.files.read_up_to_end(handle, 10, 5).await.unwrap();
-    assert!(read.0.is_none());
+    let read = fixture
+        .files
+        .read(handle, 10, ReadInto::Buffer(5, Freshness::UpToEnd))
+        .await
+        .unwrap();
+    assert!(read.bytes.is_none());
     assert_eq!(fixture.asked(), [Asked::GetAttr]);
     let file = fixture.files.ctx.handles.file(handle).unwrap();
     fixture.world.lock().length = 20;
-    let past_end = fixture.files.read_up_to_end(handle, 20, 5).await.unwrap();
-    assert!(past_end.0.is_none() && file.file.length() == 20);
+    let past_end = fixture
+        .files
+        .read(handle, 20, ReadInto::Buffer(5, Freshness::UpToEnd))
+        .await
+        .unwrap();
+    assert!(past_end.bytes.is_none() && file.file.length() == 20);
 }

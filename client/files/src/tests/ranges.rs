@@ -49,7 +49,7 @@ async fn a_read_during_a_truncate_ends_with_the_cut_file() {
         (world.length, world.version) = (3, 1);
     };
     let (read, ()) = tokio::join!(files.read(handle, 1, 10), cut);
-    assert_eq!(read.unwrap().as_deref(), Some(&content[1..3]));
+    assert_eq!(read.unwrap().bytes.as_deref(), Some(&content[1..3]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,10 +84,7 @@ async fn expect_ranges(lending: Option<common::buf::Lending>) {
         offset: *offset as u64,
         into,
     });
-    let read = match lending {
-        Some(lending) => fixture.files.land_ranges(ranges.collect(), lending).await,
-        None => fixture.files.read_ranges(ranges.collect()).await,
-    };
+    let read = fixture.files.read_ranges(ranges.collect(), lending).await;
     for (((offset, length), bytes), read) in wanted.into_iter().zip(memory).zip(read) {
         let expected = content.get(offset..).unwrap_or_default();
         let expected = &expected[..length.min(expected.len())];
@@ -108,7 +105,7 @@ async fn ranges_are_read_at_the_same_time() {
         into,
     });
     let began = fixture.files.env().now();
-    let read = fixture.files.read_ranges(ranges.collect()).await;
+    let read = fixture.files.read_ranges(ranges.collect(), None).await;
     assert!(read.iter().all(|read| *read == Ok(100)));
     assert!(fixture.files.env().now() - began < READ_TAKES * 3);
 }
@@ -127,7 +124,7 @@ async fn what_another_client_has_appended_is_read() {
             offset: 50,
             into: &mut memory,
         };
-        let read = fixture.files.read_ranges(vec![range]).await;
+        let read = fixture.files.read_ranges(vec![range], None).await;
         assert_eq!(read, [Ok(expected)]);
     }
     assert_eq!(memory[..250], content[50..300]);
@@ -144,7 +141,7 @@ async fn a_range_that_fails_does_not_affect_the_others() {
         offset: 5,
         into,
     });
-    let read = fixture.files.read_ranges(ranges.collect()).await;
+    let read = fixture.files.read_ranges(ranges.collect(), None).await;
     assert_eq!(read[0], Ok(10));
     assert_eq!(read[1].as_ref().unwrap_err().code, StatusCode::BadSession);
     assert_eq!(memory[0], content[5..15]);
@@ -175,7 +172,7 @@ async fn missing_bytes_are_an_error_unless_they_can_be_a_hole() {
             offset: index * CHUNK as u64,
             into,
         });
-        let read = fixture.files.read_ranges(ranges.collect()).await;
+        let read = fixture.files.read_ranges(ranges.collect(), None).await;
         let read = read
             .into_iter()
             .map(|read| read.map_err(|status| status.code));
@@ -191,7 +188,7 @@ async fn missing_bytes_are_an_error_unless_they_can_be_a_hole() {
             .insert(chunk(1), content[..CHUNK].to_vec());
     };
     let (read, ()) = tokio::join!(fixture.files.read(handle, CHUNK as u64, 2000), fill);
-    assert_eq!(read.unwrap().as_deref(), Some(&content[..2000]));
+    assert_eq!(read.unwrap().bytes.as_deref(), Some(&content[..2000]));
 }
 
 /// Protocol L5. The file may have holes, so nothing else makes the client doubt the zeros.
@@ -216,6 +213,6 @@ async fn bytes_that_a_truncate_has_cut_off_are_no_hole() {
             store(length);
         };
         let (read, ()) = tokio::join!(fixture.files.read(handle, 0, 100), write_again);
-        assert_eq!(read.unwrap().as_deref(), Some(&content[..length]));
+        assert_eq!(read.unwrap().bytes.as_deref(), Some(&content[..length]));
     }
 }

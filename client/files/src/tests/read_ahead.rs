@@ -52,8 +52,11 @@ impl Chunks {
     /// The byte that a chunk consists of, as a page cache reads it.
     async fn read(&self, handle: HandleId, index: u32) -> u8 {
         let offset = u64::from(index * MIB);
-        let read = self.fixture.files.read_for_cache(handle, offset, MIB);
-        all_equal(&read.await.unwrap().unwrap())
+        let read =
+            self.fixture
+                .files
+                .read(handle, offset, ReadInto::Buffer(MIB, Freshness::Cached));
+        all_equal(&read.await.unwrap().bytes.unwrap())
     }
 
     /// Reads some chunks in order. Returns how many of these reads took no time.
@@ -141,8 +144,13 @@ async fn reads_need_not_match_what_was_fetched() {
     for (offset, byte) in [(8 * MIB, 1), (8 * MIB + MIB / 2, 2), (9 * MIB, 3)] {
         // The middle one lies on the border of two fetched ranges.
         let (start, length) = (u64::from(offset + byte), MIB / 2);
-        let read = files.read_for_cache(handle, start, length).await;
-        assert_eq!(read.unwrap().unwrap()[..], vec![b'a'; length as usize]);
+        let read = files
+            .read(handle, start, ReadInto::Buffer(length, Freshness::Cached))
+            .await;
+        assert_eq!(
+            read.unwrap().bytes.unwrap()[..],
+            vec![b'a'; length as usize]
+        );
     }
     assert_eq!(files.env().now(), began);
 }
@@ -168,7 +176,7 @@ async fn reads_that_bypass_the_cache_get_current_data() {
     let handle = chunks.prepared().await;
     chunks.fill(0..LENGTH, b'b');
     let read = chunks.fixture.files.read(handle, u64::from(8 * MIB), MIB);
-    assert_eq!(all_equal(&read.await.unwrap().unwrap()), b'b');
+    assert_eq!(all_equal(&read.await.unwrap().bytes.unwrap()), b'b');
     assert_eq!(chunks.read(handle, 8).await, b'a');
 }
 

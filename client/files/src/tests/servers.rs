@@ -23,9 +23,9 @@ use types::{
     routing::RoutingInfo,
     rpc::{
         meta::{
-            AttrChange, AwaitLock, ChangedNames, Close, CloseAll, CloseRequest, Create,
-            CreateReply, CreateRequest, CreateUnnamed, CreateUnnamedRequest, GetAttr,
-            GetLockRequest, GetWriters, GiveBack, GiveBackRequest, InodeRequest, LengthReport,
+            AttrChange, AwaitLock, Batch, ChangedNames, Close, CloseRequest, Create, CreateReply,
+            CreateRequest, CreateUnnamed, CreateUnnamedRequest, GetAttr, GetLockRequest,
+            GetWriters, GiveBack, GiveBackRequest, InodeRequest, JournalEntry, LengthReport,
             LockChange, Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, Reserve,
             ReserveRequest, Reserved, SetAttr, SetAttrRequest, SetLock, SetLockRequest, SetTime,
             StatFs, StatFsReply, Sync, SyncRequest, Unlink, UnlinkRequest, Unreserve,
@@ -58,7 +58,7 @@ pub(super) enum Asked {
     AwaitLock,
     GiveBack,
     /// With the number of sessions.
-    CloseAll(usize),
+    Batch(usize),
     CreateUnnamed,
     /// With the length.
     Publish(u64),
@@ -73,6 +73,7 @@ pub(super) struct World {
     pub(super) length: u64,
     pub(super) version: u64,
     pub(super) mtime_ns: i64,
+    pub(super) rare: Rare<types::inode::RareInode>,
     pub(super) asked: Vec<Asked>,
     /// How long the storage node takes for a write.
     pub(super) write_takes: Duration,
@@ -164,22 +165,21 @@ impl World {
                 written_by: self.written_by,
             },
             tree: None,
-            rare: Rare::NONE,
+            rare: self.rare.clone(),
         }
     }
 
     /// Takes a report. Returns false when its truncate version is old.
-    fn report(&mut self, report: Option<LengthReport>) -> bool {
+    fn report(&mut self, report: Option<LengthReport>, edits: &[types::rpc::meta::Edit]) -> bool {
         let Some(report) = report else {
             return true;
         };
         if std::mem::take(&mut self.truncating) {
             self.version += 1;
         }
-        self.mtime_ns = report
-            .attributes
-            .and_then(|it| it.mtime_ns)
-            .unwrap_or(self.mtime_ns);
+        let mut inode = self.inode();
+        edits.iter().for_each(|it| it.apply(&mut inode));
+        (self.mtime_ns, self.rare) = (inode.times.mtime_ns, inode.rare);
         let version = report.truncate_version.0;
         if version == self.version {
             let asked = if report.ask_chains { self.in_chains } else { 0 };
@@ -271,7 +271,7 @@ fn files(world: &SharedWorld) -> Router<SharedWorld> {
             if let Some(code) = world.refusal.filter(|_| request.length.is_some()) {
                 return ready(Err(Status::new(code, "refused")));
             }
-            ready(if world.report(request.length) {
+            ready(if world.report(request.length, &request.edits) {
                 if request.durable {
                     world.durable = world.length;
                 }
@@ -343,23 +343,25 @@ fn flat(report: LengthReport) -> (u64, u64) {
 
 fn closes(world: &SharedWorld) -> Router<SharedWorld> {
     let router =
-        Router::with_state(world).on::<CloseAll, _>(|world, requests: Vec<CloseRequest>, _| {
+        Router::with_state(world).on::<Batch, _>(|world, requests: Vec<JournalEntry>, _| {
             let mut world = world.lock();
-            world.asked.push(Asked::CloseAll(requests.len()));
+            world.asked.push(Asked::Batch(requests.len()));
             if std::mem::take(&mut world.lost_answers) > 0 {
-                return ready(Ok(None));
+                return ready(Ok(Vec::new()));
             }
             let closed = requests.iter().map(|request| {
-                world.report(request.length);
-                world.inode()
+                let (JournalEntry::Close(CloseRequest { length, edits, .. })
+                | JournalEntry::Report(SyncRequest { length, edits, .. })) = request;
+                world.report(*length, edits);
+                Some(world.inode())
             });
-            ready(Ok(Some(closed.collect())))
+            ready(Ok(closed.collect()))
         });
     router.on::<Close, _>(|world, request: CloseRequest, _| {
         let mut world = world.lock();
         let report = request.length.map(flat);
         world.asked.push(Asked::Close(request.session, report));
-        let is_current = world.report(request.length);
+        let is_current = world.report(request.length, &request.edits);
         let (hangs, inode) = (world.hangs, world.inode());
         async move {
             if hangs {

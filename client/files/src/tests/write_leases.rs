@@ -62,10 +62,13 @@ async fn a_close_waits_for_the_chains_only_if_others_may_use_the_file() {
 #[tokio::test(start_paused = true)]
 async fn sessions_of_files_that_are_closed_at_the_same_time_end_together() {
     let (fixture, first) = leased().await;
-    let second = fixture.open(Access::Write).await;
+    let second = open_other(&fixture, 0).await;
     fixture.asked();
-    let (files, session) = (&fixture.files, fixture.session(first));
-    // One of them needs a request of its own.
+    let (files, sessions) = (
+        &fixture.files,
+        [first, second].map(|it| fixture.session(it)),
+    );
+    // They need requests of their own.
     fixture.world.lock().lost_answers = 1;
     files.close(first);
     files.close(second);
@@ -74,9 +77,9 @@ async fn sessions_of_files_that_are_closed_at_the_same_time_end_together() {
     assert_eq!(
         asked,
         [
-            Asked::CloseAll(1),
-            Asked::Close(session, None),
-            Asked::CloseAll(1)
+            Asked::Batch(2),
+            Asked::Close(sessions[0], None),
+            Asked::Close(sessions[1], None)
         ]
     );
 }
@@ -104,7 +107,7 @@ async fn the_closes_of_20_ms_need_one_commit_although_some_wait_for_their_data()
     files.ctx.background.idle().await;
     let mut asked = fixture.asked();
     asked.retain(|it| *it != Asked::Write);
-    assert_eq!(asked, [const { Asked::CloseAll(7) }; 10]);
+    assert_eq!(asked, [const { Asked::Batch(7) }; 10]);
 }
 
 /// Closes `FILE`, and another file whose data needs a second.
@@ -120,9 +123,9 @@ async fn closed_with_a_slow_file() -> (Fixture, SessionId) {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_chain_does_not_keep_the_sessions_of_other_files() {
-    let (fixture, _) = closed_with_a_slow_file().await;
-    fixture.files.env().sleep(Duration::from_millis(41)).await;
-    assert_eq!(fixture.asked(), [Asked::CloseAll(1)]);
+    let (fixture, session) = closed_with_a_slow_file().await;
+    fixture.files.env().sleep(Duration::from_millis(81)).await;
+    assert_eq!(fixture.asked(), [Asked::Close(session, None)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,7 +136,7 @@ async fn no_program_waits_while_closes_are_gathered() {
             let (fixture, session) = closed_with_a_slow_file().await;
             let (files, env) = (&fixture.files, fixture.files.env());
             env.sleep(Duration::from_millis(after_ms)).await;
-            let mut expected = Asked::CloseAll(1);
+            let mut expected = Asked::Close(session, None);
             let waiting = async {
                 match event {
                     "quota" => files.parts.quotas.give_up_unused(FILE).await,

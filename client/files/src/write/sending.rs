@@ -24,7 +24,7 @@ use crate::{
     cache::inode::{InodeState, LeasedContent},
     context::layers::Outdated,
     operation,
-    reports::is_forbidden,
+    reports::{Urgency, is_forbidden},
     tables::{
         just_written::FILE_BYTES_MAX,
         open_file::{OpenFile, Top},
@@ -193,7 +193,7 @@ impl Writes {
             && !file.is_reporting.swap(true, Ordering::SeqCst)
         {
             file.wants_report.store(false, Ordering::SeqCst);
-            let reported = self.reports.report_sent(file).await;
+            let reported = self.reports.report_sent(file, Urgency::Background).await;
             file.is_reporting.store(false, Ordering::SeqCst);
             if let Err(status) = reported {
                 tracing::debug!(inode = file.inode.0, %status, "the length is reported later");

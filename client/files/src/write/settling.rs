@@ -21,8 +21,9 @@ use types::{
 };
 
 use crate::{
+    cache::inode::InodeState,
     operation,
-    reports::{Durable, is_forbidden},
+    reports::{Urgency, is_forbidden},
     tables::{handles::FileHandle, open_file::OpenFile},
     write::Writes,
 };
@@ -45,7 +46,13 @@ impl Writes {
         loop {
             self.written_back(file).await;
             // If the file was removed, there is nothing to report.
-            if self.reports.report_sent(file).await.is_ok() || !file.has_unreported() {
+            if self
+                .reports
+                .report_sent(file, Urgency::Awaited)
+                .await
+                .is_ok()
+                || !file.has_unreported()
+            {
                 return;
             }
             if self.ctx.check_connected().is_err() {
@@ -86,20 +93,18 @@ impl Writes {
                 self.report_writes(&file).await?;
             } else {
                 file.had_write_lease.store(true, Ordering::Relaxed);
-                self.reports.report_deferred(inode).await?;
             }
         }
         Ok(self.ctx.errors.unseen(inode))
     }
 
-    /// Reports the writes of a file that was closed without waiting for that, and its deferred
-    /// attributes.
+    /// Reports the writes of a file that was closed without waiting for that.
     pub(crate) async fn settle_closed(self: &Arc<Self>, inode: InodeId) -> Result<(), Status> {
         match self.ctx.files.get(inode) {
             Some(file) if file.owes_report.swap(false, Ordering::SeqCst) => {
                 self.report_writes(&file).await
             }
-            _ => self.reports.report_deferred(inode).await,
+            _ => Ok(()),
         }
     }
 
@@ -120,6 +125,11 @@ impl Writes {
         identity: &Identity,
         file: &Arc<OpenFile>,
     ) -> Result<Inode, Status> {
+        if file.has_write_lease(self.ctx.leases()) && file.state.get(InodeState::needs_refresh) {
+            // For example after a rename. A report would wait for the data and for a commit.
+            let _exchange = self.ctx.lock_exchange(file).await?;
+            self.ctx.fetch(identity, file).await?;
+        }
         if let Some((inode, _)) = file.own_attributes(self.ctx.leases()) {
             return Ok(inode);
         }
@@ -182,7 +192,7 @@ impl Writes {
         self.write_back(file).await?;
         if file.has_unreported() {
             let _exchange = self.ctx.lock_exchange(file).await?;
-            self.reports.report(file, Durable::No).await?;
+            self.reports.report(file, Urgency::Awaited).await?;
         }
         // Checked last: this call may have waited for a report in the background, and that report
         // found the file lost.
@@ -205,6 +215,14 @@ impl Writes {
         let file = &handle.file;
         self.write_back(file).await?;
         self.ctx.errors.synced(file.inode, &handle.errors)?;
+        self.report_durably(handle).await?;
+        self.ctx.commit_edits(&|_, _| true).await?;
+        // A report may have found that edits are lost.
+        self.ctx.errors.synced(file.inode, &handle.errors)
+    }
+
+    async fn report_durably(&self, handle: &FileHandle) -> Result<(), Status> {
+        let file = &handle.file;
         // A report needs a session, and that of the handle may have ended early.
         // A file that has become immutable gets none, and all that was written before is reported.
         let is_frozen = file.check_flags(true).is_err() && !file.is_dirty();
@@ -214,22 +232,15 @@ impl Writes {
             None
         };
         let _exchange = self.ctx.lock_exchange(file).await?;
-        let reported = match self.reports.report(file, Durable::Yes).await {
+        let reported = match self.reports.report(file, Urgency::Fsync).await {
             Err(status) if concerns_others(handle, &status) => Ok(None),
             reported => reported,
         };
-        if let Some(inode) = reported? {
-            file.state.apply(|it| it.synced(&inode));
-            // The report may have found that deferred attributes are lost.
-            return self.ctx.errors.synced(file.inode, &handle.errors);
+        if reported?.is_some() {
+            return Ok(());
         }
         file.check_kept()?;
-        let inode = self
-            .reports
-            .sync_inode(&handle.identity, file.inode)
-            .await?;
-        file.state.apply(|it| it.synced(&inode));
-        self.ctx.errors.synced(file.inode, &handle.errors)
+        self.reports.sync_inode(&handle.identity, file.inode).await
     }
 }
 

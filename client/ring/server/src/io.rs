@@ -18,7 +18,9 @@ use std::{
 
 use client::Found;
 use common::{buf::Loan, sync::Mutex, trace};
-use files::{Departures, Landed, Needs, Requester, Route, Tenant, WriteOptions};
+use files::{
+    Departures, Freshness, Landed, Needs, ReadInto, Requester, Route, Tenant, WriteOptions,
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use handover::HandoverRecord;
 use ring::{Completion, Direction, protocol::layout::COPIED_MAX};
@@ -357,24 +359,42 @@ impl SingleIo {
         }
         let length = u32::try_from(part.end - part.start).map_err(|_| Errno::INVAL)?;
         let (offset, stalls) = (self.io.memory_offset + part.start, &self.kind.stalls);
-        let (bytes, reason) = match self.land(part.start, length as usize).await? {
-            Ok((Landed::There, unverified)) => {
+        let loan = self.lend(part.start, length as usize)?;
+        let into = loan
+            .as_ref()
+            .map_or(ReadInto::Buffer(length, Freshness::UpToEnd), |it| {
+                ReadInto::Program(it.buf())
+            });
+        let read = files
+            .read(handle, self.io.file_offset + part.start, into)
+            .await;
+        // Nothing writes to the memory of the program after this (protocol ZC5).
+        let unverified = loan.map(|loan| {
+            if loan.was_damaged() {
+                stalls.note_damaged();
+            }
+            metrics::copied(Copied::Transport, loan.copied_bytes());
+            loan.unverified()
+        });
+        if unverified.is_ok() && !read.as_ref().is_ok_and(|it| it.landed == Landed::InBuffer) {
+            stalls.watch(|| self.io.memory.unmap(offset, length as usize));
+        }
+        let read = read?;
+        if self.kind.forbids_holes && read.found == Found::NotAll {
+            return Err(Errno::NODATA.into());
+        }
+        let reason = match (unverified, read.landed) {
+            (Err(reason), _) => reason,
+            (Ok(unverified), Landed::There) => {
                 return Ok(Done {
                     length: length.into(),
                     unverified,
                 });
             }
-            Ok((Landed::InBuffer(bytes), _)) => (Some(bytes), Copied::Transport),
-            refused => {
-                let read = files.read_up_to_end(handle, self.io.file_offset + part.start, length);
-                let (bytes, found) = read.await?;
-                if self.kind.forbids_holes && found == Found::NotAll {
-                    return Err(Errno::NODATA.into());
-                }
-                (bytes, refused.err().unwrap_or(Copied::File))
-            }
+            (Ok(_), Landed::InBuffer) => Copied::Transport,
+            (Ok(_), Landed::Assembled) => Copied::File,
         };
-        let bytes = bytes.as_deref().unwrap_or_default();
+        let bytes = read.bytes.as_deref().unwrap_or_default();
         stalls.until_allowed().await;
         stalls.watch(|| self.io.memory.write(offset, bytes))?;
         metrics::copied(reason, bytes.len());
@@ -397,36 +417,6 @@ impl SingleIo {
         } else {
             Err(Copied::Unsealed)
         })
-    }
-
-    /// Lets the transport put a piece into the memory of the program, or says why not. Nothing
-    /// writes to it after this has returned (protocol ZC5).
-    async fn land(
-        &self,
-        start: u64,
-        length: usize,
-    ) -> Result<Result<(Landed, Option<Checksum>), Copied>, Failure> {
-        let (Io { file, memory, .. }, stalls) = (&self.io, &self.kind.stalls);
-        let offset = self.io.memory_offset + start;
-        let loan = match self.lend(start, length)? {
-            Ok(loan) => loan,
-            Err(reason) => return Ok(Err(reason)),
-        };
-        let landed =
-            self.shared
-                .files
-                .read_into(file.open.handle, self.io.file_offset + start, loan.buf());
-        let landed = landed.await;
-        if loan.was_damaged() {
-            stalls.note_damaged();
-        }
-        metrics::copied(Copied::Transport, loan.copied_bytes());
-        let unverified = loan.unverified();
-        drop(loan);
-        if !matches!(landed, Ok(Landed::InBuffer(_))) {
-            stalls.watch(|| memory.unmap(offset, length));
-        }
-        Ok(Ok((landed?, unverified)))
     }
 
     async fn write(&self, part: Range<u64>) -> Result<Done, Failure> {

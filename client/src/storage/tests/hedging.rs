@@ -3,7 +3,10 @@
 use common::{buf::Unwatched, testing::sealed_memory};
 
 use super::*;
-use crate::storage::{Found, ReadRange, ReplicaChoice};
+use crate::{
+    Content,
+    storage::{Found, ReadRange, ReplicaChoice},
+};
 
 const MS: Duration = Duration::from_millis(1);
 const LENGTH: usize = 4096;
@@ -112,7 +115,7 @@ async fn a_late_answer_of_the_loser_reaches_no_buffer() {
     let mut buf = fixture.pool.allocate(LENGTH);
     buf.fill(0xee);
     let (client, layout) = (&fixture.client, &fixture.layout);
-    let (result, mut buf) = client.read(INODE, layout, 0, buf).await;
+    let (result, mut buf) = client.read(Content::Chunks(INODE, layout), 0, buf).await;
     result.unwrap();
     assert_eq!(buf[..], pattern(LENGTH)[..]);
     // The caller uses its buffer for something else, and so does the next owner of the slow
@@ -151,9 +154,11 @@ async fn only_right_bytes_of_the_first_replica_stay_in_the_memory_of_a_program()
         let loan = memory.lend(0..LENGTH, true, Arc::new(Unwatched)).unwrap();
         let read = fixture
             .client
-            .read_into(INODE, &fixture.layout, 0, loan.buf());
-        let (found, buf) = read.await.unwrap();
-        assert!(found == Found::All && buf.as_ref().is_none_or(|buf| buf[..] == pattern(LENGTH)));
+            .read(Content::Chunks(INODE, &fixture.layout), 0, loan.buf());
+        let (found, buf) = read.await;
+        assert!(
+            found == Ok(Found::All) && buf.as_ref().is_none_or(|buf| buf[..] == pattern(LENGTH))
+        );
         let was_damaged = loan.was_damaged();
         drop(loan);
         fixture.until_all_reads_are_served().await;

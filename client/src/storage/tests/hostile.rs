@@ -18,6 +18,7 @@ use types::{
 };
 
 use super::{CHUNK, Fixture, INODE, NODES, StorageOptions, map, pattern};
+use crate::Content;
 
 const ROUNDS: u64 = 150;
 /// How long an operation may take in these tests.
@@ -104,7 +105,9 @@ async fn nodes_that_answer_nonsense_cost_an_error_and_never_bytes_that_nobody_wr
         }
         let offset = hostile.below(3000);
         let buf = fixture.pool.allocate_zeroed(CHUNK as usize);
-        let reading = fixture.client.read(INODE, &fixture.layout, offset, buf);
+        let reading = fixture
+            .client
+            .read(Content::Chunks(INODE, &fixture.layout), offset, buf);
         let (result, buf) = in_time(&fixture, Box::pin(reading)).await;
         assert_eq!(buf.len(), CHUNK as usize);
         match result {
@@ -171,7 +174,9 @@ async fn a_node_that_says_it_placed_less_than_its_chunk_holds_is_not_believed() 
         })));
     }
     let buf = fixture.pool.allocate_zeroed(9000);
-    let reading = fixture.client.read(INODE, &fixture.layout, 0, buf);
+    let reading = fixture
+        .client
+        .read(Content::Chunks(INODE, &fixture.layout), 0, buf);
     let (result, _) = in_time(&fixture, Box::pin(reading)).await;
     assert_eq!(result.unwrap_err().code, StatusCode::Malformed);
 }
@@ -197,7 +202,9 @@ async fn a_map_that_makes_no_sense_is_an_error_and_the_next_one_is_taken() {
         assert_eq!(fixture.routing.current().version, RoutingVersion(version));
         taken += 1;
         let buf = fixture.pool.allocate_zeroed(5000);
-        let reading = fixture.client.read(INODE, &fixture.layout, 0, buf);
+        let reading = fixture
+            .client
+            .read(Content::Chunks(INODE, &fixture.layout), 0, buf);
         let (result, buf) = in_time(&fixture, Box::pin(reading)).await;
         // The nodes of this test check no version, so any of them has the bytes.
         assert!(result.is_err() || buf[..] == content[..] || buf.iter().all(|byte| *byte == 0));

@@ -5,9 +5,9 @@ mod rare;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::rare::RareInode;
 use super::acl::Acls;
 use crate::{
+    acl::{ACCESS_ATTRIBUTE, Acl, DEFAULT_ATTRIBUTE},
     cluster::layout::Layout,
     codec::Versioned,
     extension::TooNew,
@@ -17,6 +17,8 @@ use crate::{
     rare::Rare,
     version::TruncateVersion,
 };
+
+pub use self::rare::RareInode;
 
 /// The kind of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -312,7 +314,7 @@ pub struct Inode {
 }
 
 impl Versioned for Inode {
-    const VERSION: u16 = 8;
+    const VERSION: u16 = 9;
 }
 
 impl Inode {
@@ -368,6 +370,29 @@ impl Inode {
         if let InodeData::File { written_by, .. } = &mut self.data {
             written_by.note(client, now_ns);
         }
+    }
+
+    /// Notes that a request changes attributes, so that no earlier `Edit` undoes that. The version
+    /// is odd, and so differs from those of edits.
+    pub fn attributes_changed(&mut self, now_ns: u64) {
+        self.times.changed(now_ns);
+        if self.kind() == FileKind::File {
+            let version = &mut self.rare.edit().attribute_version;
+            *version = version.saturating_add(1) | 1;
+        }
+    }
+
+    /// The ACL that an extended attribute stands for. `None` if it says no more than the mode.
+    pub fn acl(&self, attribute: &[u8]) -> Option<Vec<u8>> {
+        let acl = match attribute {
+            ACCESS_ATTRIBUTE => &Acl {
+                mode: self.mode & 0o777,
+                extended: Some(self.acls.access.clone()?),
+            },
+            DEFAULT_ATTRIBUTE => self.acls.default.as_deref()?,
+            _ => return None,
+        };
+        Some(acl.to_attribute())
     }
 
     /// Whether another client may have changed the content of a file since this time.

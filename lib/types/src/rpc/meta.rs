@@ -5,9 +5,9 @@
 mod attributes;
 mod checks;
 mod data_sets;
-mod deferred;
 mod files;
 mod filesets;
+mod journal;
 mod leases;
 mod limits;
 mod names;
@@ -46,11 +46,10 @@ pub use self::{
         ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest,
         PublishCopyRequest, inodes_needed,
     },
-    deferred::{DeferredAttributes, Ownership},
     files::{
-        CapabilityRequest, CloseRequest, GetLockRequest, LackingReply, LayerCapabilityRequest,
-        LengthReport, ListLackingRequest, LockChange, Loss, OpenRequest, RunRequest,
-        SetLockRequest, ShareRequest, SyncRequest, ThawRequest,
+        CapabilityRequest, CloseRequest, GetLockRequest, JournalEntry, LackingReply,
+        LayerCapabilityRequest, LengthReport, ListLackingRequest, LockChange, Loss, OpenRequest,
+        RunRequest, SetLockRequest, ShareRequest, SyncRequest, ThawRequest,
     },
     filesets::{
         At, AtDirectory, CloneProgress, CloneRequest, DiffEntry, DiffPage, DiffRequest, Difference,
@@ -58,6 +57,7 @@ pub use self::{
         RestoreAction, RestoreRequest, RestoreStep, SnapshotPage, TrashPage, TrashRestored,
         TrashSelection, TrashWanted,
     },
+    journal::{EDITS_MAX, ENTRIES_MAX, Edit, EditChange},
     leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
     limits::{CacheUse, ReserveRequest, Reserved, SetLimitsRequest, USES_MAX},
     names::{
@@ -171,9 +171,9 @@ methods! { Meta:
     /// (protocol DU3). False if another client has changed the file, or has it open for writing.
     /// The client ends the session in any case.
     Reclaim = 90, "meta.reclaim", ReclaimRequest => bool, by CLIENTS;
-    /// Ends write sessions of several files, each as `Close` does. `None` if nothing was changed,
-    /// because one of them needs a request of its own.
-    CloseAll = 42, "meta.close_all", Vec<CloseRequest> => Option<Vec<Inode>>, by CLIENTS;
+    /// Runs reports and closes of different files in one transaction (protocol JN3). An entry with
+    /// the result `None` has to be sent as a request of its own, which gets its error.
+    Batch = 130, "meta.batch", Vec<JournalEntry> => Vec<Option<Inode>>, by CLIENTS;
     /// A capability with all rights that the caller's grant has to the chunks of a file
     /// (protocol AU12). `None` if the caller has no grant.
     GetCapability = 43, "meta.get_capability", CapabilityRequest => Option<Capability>, by CLIENTS;

@@ -23,12 +23,11 @@ fn requests_for_publishing() {
             ask_chains: false,
             count_holes: false,
             modified: Modified::Now,
-            attributes: None,
         },
         parent: InodeId(2),
         name: b"a".to_vec(),
         replaces: true,
         hold: None,
     };
-    on_the_wire(&publish, "0307ac0200000000000201610100");
+    on_the_wire(&publish, "0307ac02000000000201610100");
 }

@@ -19,6 +19,7 @@ fn rare_fields_of_inodes() {
         number: 8,
     };
     let rare = RareInode {
+        attribute_version: 77,
         outer_tree: Some(InodeId(2)),
         layers: Some(Stack::ordinary(InodeId(3))),
         membership: Membership {
@@ -42,7 +43,7 @@ fn rare_fields_of_inodes() {
     };
     on_the_wire(
         &rare,
-        "0102010001030000010405010601010708090000000001010a0107080b0c00010d010e0f00",
+        "0102010001030000010405010601010708090000000001010a0107080b0c00010d010e0f4d00",
     );
 }
 

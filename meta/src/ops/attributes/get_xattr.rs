@@ -22,7 +22,7 @@ impl Operation for GetXattr {
     ) -> Result<Vec<u8>, MetaError> {
         let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
         let value = match acl::Kind::of(&request.name) {
-            Some(kind) => acl::get(&inode, kind),
+            Some(kind) => inode.acl(kind.attribute()),
             None => {
                 permission::check_xattr(ctx.identity(), &inode, &request.name, Access::READ)?;
                 if inode.is_in_snapshot() {

@@ -22,7 +22,7 @@ impl Operation for ListXattrs {
     ) -> Result<Vec<Vec<u8>>, MetaError> {
         let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
         let acls = [acl::Kind::Access, acl::Kind::Default].into_iter();
-        let acls = acls.filter(|kind| acl::get(&inode, *kind).is_some());
+        let acls = acls.filter(|kind| inode.acl(kind.attribute()).is_some());
         let acls = acls.map(|kind| kind.attribute().to_vec());
         let found = store::inode::view::with_extras(txn, inode.clone())
             .await?

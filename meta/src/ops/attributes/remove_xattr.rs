@@ -36,7 +36,7 @@ impl Operation for RemoveXattr {
             found.ok_or(MetaError::NoAttribute { inode: inode.id })?;
             store::xattr::clear(txn, inode.id, &request.name);
         }
-        inode.times.changed(ctx.now_ns);
+        inode.attributes_changed(ctx.now_ns);
         store::inode::store(txn, &inode);
         Ok(())
     }

@@ -60,7 +60,7 @@ impl Operation for SetAttr {
             permission::check_mutable(&inode)?;
             check_flags(&inode, change)?;
             // First, because the entry of a truncate in the garbage queue has this time.
-            inode.times.changed(ctx.now_ns);
+            inode.attributes_changed(ctx.now_ns);
         }
         let opened = match request.session {
             Some(session) => store::session::load(txn, inode.id, session)

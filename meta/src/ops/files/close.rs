@@ -66,6 +66,7 @@ impl Operation for Close {
         if request.inode.source().is_some() {
             return store::inode::require(txn, request.inode, ReadMode::Snapshot).await;
         }
+        super::edits::run(txn, ctx, request.inode, &request.edits).await?;
         let inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
         if txn.is_remote() && inode.is_counted() {
             txn.prefetch(Reads {
@@ -238,13 +239,7 @@ fn apply_report(
         Ending::Lost => return Ok(false),
     };
     let may_write = known || permission::check(ctx.identity(), inode, Access::WRITE).is_ok();
-    // Without the session, this may be a late copy of the request.
-    if let Some(deferred) = report
-        .attributes
-        .filter(|it| known || it.changed_ns > inode.times.ctime_ns)
-    {
-        super::deferred::take(ctx, inode, deferred);
-    }
+
     if !may_write {
         // A retry, whose report was applied the first time, or a client without the right to write.
         return Ok(true);

@@ -50,6 +50,7 @@ impl Operation for Sync {
             let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
             return shown(txn, inode).await;
         };
+        super::edits::run(txn, ctx, request.inode, &request.edits).await?;
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
         let before = inode.clone();
         if let Err(denied) = permission::check(ctx.identity(), &inode, Access::WRITE) {
@@ -60,9 +61,7 @@ impl Operation for Sync {
             };
             known.ok_or(denied)?;
         }
-        if let Some(deferred) = report.attributes {
-            super::deferred::take(ctx, &mut inode, deferred);
-        }
+
         inode.mode = permission::mode_after_write(ctx.identity(), &inode);
         inode.times.reported(report.modified, ctx.now_ns);
         inode.written_by(ctx.caller.client, ctx.now_ns);

@@ -160,5 +160,6 @@ fn close_of(request: &PublishRequest) -> CloseRequest {
         session: request.session,
         length: Some(request.length),
         keeps_removed: false,
+        edits: Vec::new(),
     }
 }

@@ -7,7 +7,7 @@
 //! 4. `Inner::publish` changes the record in memory and passes it to the committer, which makes it
 //!    durable.
 //!
-//! Each update runs in its own task until it has finished, even if its caller is cancelled.
+//! Each update runs until it has finished, even if its caller is cancelled.
 //! Otherwise its slot could become free while the device is still writing to it.
 
 mod content;
@@ -15,12 +15,13 @@ mod last_blocks;
 mod plan;
 mod shape;
 
-use std::sync::Arc;
+use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use common::{
     panics,
     trace::{self, Subject},
 };
+use futures::FutureExt as _;
 use types::{
     chunk::{ChunkId, ChunkMeta},
     id::{InodeId, TargetId},
@@ -73,11 +74,19 @@ impl Engine {
     ) -> Result<Updated, EngineError> {
         self.inner.health.check()?;
         let inner = self.inner.clone();
-        self.run_to_completion(async move {
+        let is_small = matches!(request.change.payload_length(), Some(bytes) if bytes <= inner.small_update_bytes);
+        let work = async move {
             let _guard = inner.health.fail_on_panic(PANICKED);
             inner.update(request, hashed).await
-        })
-        .await
+        };
+        if !is_small {
+            return self.run_to_completion(work).await;
+        }
+        // A task of its own would cost more than the work (protocol CC6).
+        let _step = trace::step("disk", Subject::None);
+        let work = AssertUnwindSafe(panics::contained_task(work)).catch_unwind();
+        let result = self.inner.env.finish_anyway("engine-update", work).await;
+        result.unwrap_or_else(|_| Err(self.inner.health.fail(PANICKED.to_owned())))
     }
 
     /// Copies the committed bytes of a chunk to another slot, as compaction does. Returns false

@@ -14,6 +14,9 @@
 //! 48  entries: each a u32 length and that many bytes; zeros to a multiple of 4096; then the payload
 //! ```
 //!
+//! A *compact* batch is a single block: 3840 bytes of payload, and then the header with the version
+//! 2 and the entries. It halves what a small append writes.
+//!
 //! Integers are little-endian. Batches start at multiples of 4096 in a segment. The decoder handles
 //! any bytes without a panic.
 
@@ -25,6 +28,9 @@ use crate::group::BLOCK_BYTES;
 const HEADER_BYTES: usize = 48;
 const SUM_AT: usize = 44;
 const VERSION: u16 = 1;
+const COMPACT_VERSION: u16 = 2;
+/// Where the header of a compact batch begins.
+const COMPACT_AT: usize = BLOCK - 256;
 const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// Identifies a batch.
@@ -52,16 +58,32 @@ pub(crate) enum BatchError {
 
 /// The number of blocks that the header and the entries of a batch take.
 pub(crate) fn head_blocks(entries: &[Vec<u8>]) -> usize {
-    let bytes: usize = entries.iter().map(|entry| 4 + entry.len()).sum();
-    (HEADER_BYTES + bytes).div_ceil(BLOCK)
+    head_bytes(entries).div_ceil(BLOCK)
+}
+
+fn head_bytes(entries: &[Vec<u8>]) -> usize {
+    HEADER_BYTES + entries.iter().map(|entry| 4 + entry.len()).sum::<usize>()
+}
+
+/// Whether the header and the entries fit into the padding of the payload.
+pub(crate) fn is_compact(entries: &[Vec<u8>], payload_bytes: usize, padding: usize) -> bool {
+    payload_bytes == BLOCK && (head_bytes(entries)..=padding).contains(&(BLOCK - COMPACT_AT))
 }
 
 /// Writes the header and the entries into `buf`, which already contains the payload.
 pub(crate) fn seal(buf: &mut [u8], id: BatchId, entries: &[Vec<u8>]) {
-    let head_bytes = head_blocks(entries) * BLOCK;
-    let payload_sum = Checksum::of(&buf[head_bytes..]);
-    let payload_blocks = (buf.len() - head_bytes) / BLOCK;
-    let head = &mut buf[..head_bytes];
+    let (head, payload) = buf.split_at_mut(head_blocks(entries) * BLOCK);
+    write_head(head, VERSION, id, entries, payload);
+}
+
+/// Writes the header and the entries into the padding of a block.
+pub(crate) fn seal_compact(block: &mut [u8], id: BatchId, entries: &[Vec<u8>]) {
+    let (payload, head) = block.split_at_mut(COMPACT_AT);
+    write_head(head, COMPACT_VERSION, id, entries, payload);
+}
+
+fn write_head(head: &mut [u8], version: u16, id: BatchId, entries: &[Vec<u8>], payload: &[u8]) {
+    let (payload_sum, payload_blocks) = (Checksum::of(payload), payload.len().div_ceil(BLOCK));
     let mut at = HEADER_BYTES;
     for entry in entries {
         let length = length_of(entry.len()).to_le_bytes();
@@ -77,7 +99,7 @@ pub(crate) fn seal(buf: &mut [u8], id: BatchId, entries: &[Vec<u8>]) {
     head[28..32].copy_from_slice(&length_of(payload_blocks).to_le_bytes());
     head[32..36].copy_from_slice(&length_of(entries.len()).to_le_bytes());
     head[36..40].copy_from_slice(&payload_sum.0.to_le_bytes());
-    head[40..42].copy_from_slice(&VERSION.to_le_bytes());
+    head[40..42].copy_from_slice(&version.to_le_bytes());
     head[42..44].fill(0);
     let sum = Checksum::of(&head[..SUM_AT]).append(&head[HEADER_BYTES..at]);
     head[SUM_AT..HEADER_BYTES].copy_from_slice(&sum.0.to_le_bytes());
@@ -95,6 +117,15 @@ pub(crate) struct Batch {
     pub(crate) blocks: u32,
     /// The entries, each with the location of its payload.
     pub(crate) entries: Vec<(LogEntry, LogRef)>,
+}
+
+/// The header of the batch at the start of `bytes` and what follows it, and the payload if the
+/// batch is compact.
+pub(crate) fn split(bytes: &[u8], disk: u64) -> (&[u8], Option<&[u8]>) {
+    match bytes.get(COMPACT_AT..BLOCK) {
+        Some(head) if peek(bytes, disk).is_none() => (head, Some(&bytes[..COMPACT_AT])),
+        _ => (bytes, None),
+    }
 }
 
 /// Reads the segment and batch numbers from the header at the start of `bytes`, if the header is
@@ -115,6 +146,7 @@ pub(crate) fn peek(bytes: &[u8], disk: u64) -> Option<(u64, u64)> {
 /// Decodes the batch that starts at block `at` of a segment. `bytes` is the content of the segment
 /// from there on.
 pub(crate) fn parse(bytes: &[u8], disk: u64, segment: u64, at: u32) -> Result<Batch, BatchError> {
+    let (bytes, compact) = split(bytes, disk);
     let head = bytes
         .first_chunk::<HEADER_BYTES>()
         .ok_or(BatchError::Short)?;
@@ -124,7 +156,7 @@ pub(crate) fn parse(bytes: &[u8], disk: u64, segment: u64, at: u32) -> Result<Ba
     if found_segment != segment {
         return Err(BatchError::Foreign);
     }
-    if u32_at(40) != u32::from(VERSION) {
+    if u32_at(40) != u32::from(compact.map_or(VERSION, |_| COMPACT_VERSION)) {
         return Err(BatchError::Version);
     }
     let (entry_bytes, payload_blocks) = (u32_at(24) as usize, u32_at(28));
@@ -135,12 +167,16 @@ pub(crate) fn parse(bytes: &[u8], disk: u64, segment: u64, at: u32) -> Result<Ba
     if Checksum::of(&head[..SUM_AT]).append(entries) != Checksum(u32_at(SUM_AT)) {
         return Err(BatchError::Checksum);
     }
-    let head_blocks = (HEADER_BYTES + entry_bytes).div_ceil(BLOCK);
-    let payload_start = head_blocks * BLOCK;
-    let payload = bytes
-        .get(payload_start..)
-        .and_then(|rest| rest.get(..payload_blocks as usize * BLOCK))
-        .ok_or(BatchError::Short)?;
+    let (head_blocks, payload) = if compact.is_some() {
+        (0, compact.filter(|_| payload_blocks == 1))
+    } else {
+        let blocks = (HEADER_BYTES + entry_bytes).div_ceil(BLOCK);
+        (
+            blocks,
+            bytes.get(blocks * BLOCK..(blocks + payload_blocks as usize) * BLOCK),
+        )
+    };
+    let payload = payload.ok_or(BatchError::Short)?;
     if Checksum::of(payload) != Checksum(u32_at(36)) {
         return Err(BatchError::Checksum);
     }

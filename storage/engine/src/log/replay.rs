@@ -189,7 +189,7 @@ impl Replay {
 /// The batch at this block, with its segment number.
 fn batch_at(content: &[u8], disk: u64, at: usize) -> Option<(u64, Batch)> {
     let rest = content.get(at * BLOCK..)?;
-    let (segment, _) = batch::peek(rest, disk)?;
+    let (segment, _) = batch::peek(batch::split(rest, disk).0, disk)?;
     let batch = batch::parse(rest, disk, segment, u32::try_from(at).ok()?).ok()?;
     Some((segment, batch))
 }
@@ -283,7 +283,7 @@ mod tests {
                 blocks: u32::try_from(blocks).unwrap(),
             };
             let entries = [entry(number).encode(), moved.encode()];
-            log.append(&entries, &[payload]).await.unwrap();
+            log.append(&entries, &[payload], 0).await.unwrap();
         }
     }
 

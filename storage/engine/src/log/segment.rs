@@ -86,6 +86,8 @@ pub(crate) struct LogData {
     /// The chunk that the blocks belong to.
     pub(crate) key: ChunkKey,
     pub(crate) blocks: u32,
+    /// So many bytes at the end are no content, and the log may use them.
+    pub(crate) padding: usize,
     location: Mutex<Location>,
 }
 
@@ -101,11 +103,12 @@ pub(crate) enum Location {
 
 impl LogData {
     /// Creates data that is about to be written to the log.
-    pub(crate) fn new(key: ChunkKey, bytes: SharedBuf) -> Arc<Self> {
+    pub(crate) fn new(key: ChunkKey, bytes: SharedBuf, padding: usize) -> Arc<Self> {
         let blocks = bytes.len() / BLOCK_BYTES as usize;
         Arc::new(Self {
             key,
             blocks: u32::try_from(blocks).expect("small updates are small"),
+            padding,
             location: Mutex::new(Location::Memory(bytes)),
         })
     }
@@ -119,6 +122,7 @@ impl LogData {
         let data = Arc::new(Self {
             key,
             blocks: 1,
+            padding: 0,
             location: Mutex::new(location),
         });
         segment.data.lock().push(Arc::downgrade(&data));
@@ -202,7 +206,7 @@ mod tests {
         };
         let bytes = BufPool::new(0).allocate(BLOCK_BYTES as usize).freeze();
         let come = |at| {
-            let data = LogData::new(key, bytes.clone());
+            let data = LogData::new(key, bytes.clone(), 0);
             data.put(&segment, at);
             data
         };

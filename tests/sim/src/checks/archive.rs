@@ -13,7 +13,7 @@ use common::{
     shutdown::{Shutdown, ShutdownSignal},
     testing::sealed_memory,
 };
-use files::{Access, CreateOptions, FileSystem, HandleId, Landed, LastName, NewMode};
+use files::{Access, CreateOptions, FileSystem, HandleId, Landed, LastName, NewMode, ReadInto};
 use net::Gone;
 use types::{
     chunk::ChunkId,
@@ -97,6 +97,7 @@ async fn read_to_buffer(
     Ok(files
         .read(handle, offset, length)
         .await?
+        .bytes
         .map(|it| it.to_vec())
         .unwrap_or_default())
 }
@@ -115,17 +116,14 @@ pub(crate) async fn land(
         let loan = memory
             .lend(0..index(length), false, Arc::new(Unwatched))
             .expect("it fits");
-        let buffered = match files.read_into(handle, start, loan.buf()).await? {
-            Landed::There => {
-                loan.buf()
-                    .load(0..index(length), |landed| bytes.extend_from_slice(landed));
-                Vec::new()
-            }
-            Landed::InBuffer(buf) => buf.to_vec(),
-            Landed::Nowhere => {
-                read_to_buffer(files, handle, start, u32::try_from(length).unwrap_or(0)).await?
-            }
-        };
+        let read = files
+            .read(handle, start, ReadInto::Program(loan.buf()))
+            .await?;
+        if read.landed == Landed::There {
+            loan.buf()
+                .load(0..index(length), |landed| bytes.extend_from_slice(landed));
+        }
+        let buffered = read.bytes.as_deref().unwrap_or_default();
         copied += buffered.len() + loan.copied_bytes();
         bytes.extend(buffered);
         start += length;

@@ -198,7 +198,7 @@ pub fn reads_without_leases() -> Result<Vec<String>, String> {
             expire().await;
             let read = files.read(handle, 5, 3).await.map_err(text)?;
             expect(
-                read.as_deref() == Some(expected),
+                read.bytes.as_deref() == Some(expected),
                 "the newest bytes are read",
             )?;
             archive.write(&path, 5, b"new").await.map_err(text)?;

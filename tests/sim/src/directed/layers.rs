@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use client::{Client, CloneOptions};
 use common::env::{Env, Mistake};
-use files::{Access, HandleId, LastName, WriteOptions};
+use files::{Access, Freshness, HandleId, LastName, ReadInto, WriteOptions};
 use futures::future::try_join;
 use types::{
     rpc::meta::{AttrChange, LayoutWish, SetLayout, SetLayoutRequest},
@@ -260,9 +260,13 @@ async fn other_chain(client: &Client, one: &Mount, other: &Mount) -> Result<bool
     writer.write(0, &cell_bytes(1)).await?;
     clone(other, "wide", 0).await?;
     writer.write(CHUNK_SIZE as usize, &cell_bytes(2)).await?;
-    let (read, _) = other
+    let files::Read { bytes: read, .. } = other
         .files
-        .read_up_to_end(reader.handle, CHUNK_SIZE.into(), CHUNK_SIZE)
+        .read(
+            reader.handle,
+            CHUNK_SIZE.into(),
+            ReadInto::Buffer(CHUNK_SIZE, Freshness::UpToEnd),
+        )
         .await?;
     Ok(read.is_some_and(|read| read[..] == cell_bytes(2)[..]))
 }
@@ -304,9 +308,13 @@ async fn lost_reply(world: &World, one: &Mount, other: &Mount) -> Result<bool, S
         try_join(append(value), disturb).await?;
         one.files.sync(writer.handle).await?;
         network.set_service_time(storage, Duration::ZERO);
-        let (read, _) = other
+        let files::Read { bytes: read, .. } = other
             .files
-            .read_up_to_end(reader.handle, 0, 16 * CHUNK_SIZE)
+            .read(
+                reader.handle,
+                0,
+                ReadInto::Buffer(16 * CHUNK_SIZE, Freshness::UpToEnd),
+            )
             .await?;
         is_right &= read
             .is_some_and(|read| read[..] == (1..=value).flat_map(cell_bytes).collect::<Vec<_>>());

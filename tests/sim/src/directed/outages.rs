@@ -257,3 +257,50 @@ pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64
         Ok((pair.first_byte().await?, seconds))
     })
 }
+
+/// The mount sets the modes of three new files to 0o777 and closes two, just before it is cut off
+/// for two hours. If `has_arrived`, only the replies are lost at first. The other mount sets the
+/// first one to 0o700. Returns the modes, and how many losses the mount reports (protocol JN3,
+/// JN8).
+pub fn edits_in_an_outage(has_arrived: bool) -> Result<(Vec<u32>, usize), String> {
+    with_pair(1, None, async |pair| {
+        let (root, files, mut made) = (Identity::root(), &pair.hard.files, Vec::new());
+        let chmod = |mode| AttrChange {
+            mode: Some(mode),
+            ..AttrChange::default()
+        };
+        for name in [b"a", b"b", b"c"] {
+            made.push(pair.hard.create(name, Access::Write).await?);
+        }
+        if has_arrived {
+            pair.world.context.network.cut(
+                pair.world.metadata[0].name().expect("it runs"),
+                &load::name(1),
+            );
+        } else {
+            pair.cut("");
+        }
+        for (_, inode) in &made {
+            files
+                .set_attributes(&root, *inode, chmod(0o777), None)
+                .await?;
+        }
+        made[..2]
+            .iter()
+            .for_each(|(handle, _)| files.close(*handle));
+        pair.env.sleep(5 * SECOND).await;
+        pair.cut("");
+        pair.other
+            .files
+            .set_attributes(&root, made[0].1, chmod(0o700), None)
+            .await?;
+        pair.env.sleep(120 * MINUTE).await;
+        pair.repair();
+        pair.env.sleep(MINUTE).await;
+        let mut modes = Vec::new();
+        for (_, inode) in made {
+            modes.push(pair.other.files.existing(&root, inode).await?.mode);
+        }
+        Ok((modes, files.write_all().await.len()))
+    })
+}

@@ -256,7 +256,7 @@ impl Mount {
 
     pub(crate) async fn read_open(&self, handle: HandleId) -> Result<Vec<u8>, Status> {
         let length = u32::try_from(ROW_BYTES).expect("a row is short");
-        let read = self.files.read(handle, self.origin, length).await?;
+        let read = self.files.read(handle, self.origin, length).await?.bytes;
         let mut bytes = read.map(|read| read.to_vec()).unwrap_or_default();
         bytes.resize(ROW_BYTES, 0);
         Ok(bytes)
@@ -268,14 +268,27 @@ impl Mount {
         offset: usize,
         bytes: &[u8],
     ) -> Result<Vec<u8>, Status> {
-        let (handle, _) = self.create(name, Access::Write).await?;
+        let (handle, inode) = self.create(name, Access::Write).await?;
         let data = self.files.buffers().copy_from(bytes);
         let written = self
             .files
             .write_behind(handle, self.origin + offset as u64, data, false)
             .await;
         let closed = self.close(handle).await;
-        written.and(closed).map(|()| Vec::new())
+        written.and(closed)?;
+        if self.files.own_attributes(inode).is_some() {
+            // As `rsync` does. This usually joins the close in the journal.
+            let touch = AttrChange {
+                atime: Some(types::rpc::meta::SetTime::Now),
+                ..AttrChange::default()
+            };
+            let _removed = self
+                .files
+                .set_attributes(&self.root, inode, touch, None)
+                .await
+                .is_err();
+        }
+        Ok(Vec::new())
     }
 
     /// Writes a new file and gives it the name of the old one, as programs do that must not leave

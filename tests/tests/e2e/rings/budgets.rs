@@ -9,8 +9,13 @@ use rustix::process::Signal;
 use tests::{cluster::Cluster, metrics, process, run};
 
 use super::{MIB, Program, content};
+use crate::e2e::erasure_coding::{convert, create_groups};
 
 const FILE_BYTES: usize = 16 * MIB;
+
+/// The budgets for `Reader::costs` of small reads in a batch, and of large reads.
+const BATCH: [f64; 4] = [1.0, 0.65, 0.5, 1.0];
+const LARGE: [f64; 4] = [70.0, f64::MAX, f64::MAX, 0.03];
 
 struct Reader {
     cluster: Cluster,
@@ -27,6 +32,52 @@ impl Reader {
         file.sync_all().expect("it can be synced");
         Self {
             file: program.register(&file),
+            cluster,
+            program,
+        }
+    }
+
+    /// Reads the same bytes from a data set, an older layer of a snapshot, or a coded file.
+    fn of_kind(kind: &str, transport: &str) -> Self {
+        let nodes = if kind == "coded" { "3" } else { "1" };
+        let cluster = Cluster::up(&["--storage", nodes, "--transport", transport, "--bucket"]);
+        let (top, source) = (
+            cluster.mount().join("top"),
+            cluster.dir().join("bucket/top"),
+        );
+        let (written, mut path) = (
+            if kind == "data set" { &source } else { &top },
+            top.join("file"),
+        );
+        fs::create_dir(written)
+            .and_then(|()| fs::write(written.join("file"), content(FILE_BYTES)))
+            .expect("it can be written");
+        let command = |words: &[&str]| drop(cluster.command(words).expect_ok(kind));
+        match kind {
+            "data set" => {
+                command(&["admin", "dataset", "add", "s3://local/top", "/top"]);
+                command(&["admin", "dataset", "load", "/top"]);
+            }
+            "coded" => {
+                create_groups(&cluster, "2+1");
+                convert(&cluster, "top", 2);
+            }
+            _ => {
+                for name in ["first", "second"] {
+                    File::options()
+                        .append(true)
+                        .open(&path)
+                        .and_then(|mut it| std::io::Write::write_all(&mut it, b"more"))
+                        .expect("it can be written");
+                    run::penstock(["snapshot", "create", &top.to_string_lossy(), name])
+                        .expect_ok(kind);
+                }
+                path = top.join(".snapshots/second/file");
+            }
+        }
+        let program = Program::new(&cluster.mount());
+        Self {
+            file: program.register(&File::open(path).expect("it exists")),
             cluster,
             program,
         }
@@ -154,16 +205,26 @@ fn expect_within(costs: [f64; 4], budgets: [f64; 4]) {
 fn small_reads_stay_within_their_budgets() {
     let batch = steady_costs(1000, 64);
     let alone = steady_costs(3000, 1);
-    expect_within(batch, [1.0, 0.65, 0.5, 1.0]);
+    expect_within(batch, BATCH);
     expect_within(alone, [53.0, 37.0, 19.0, 1.0]);
 }
 
 #[test]
 fn large_reads_over_tcp_stay_within_their_budgets() {
-    expect_within(
-        Reader::new("tcp").costs(1000, 1, MIB).0,
-        [70.0, f64::MAX, f64::MAX, 0.03],
-    );
+    expect_within(Reader::new("tcp").costs(1000, 1, MIB).0, LARGE);
+}
+
+/// All content gets batches and zero copy (protocol SP2).
+#[test]
+fn data_sets_snapshots_and_coded_files_stay_within_their_budgets() {
+    // The shards of a coded file are on three nodes, so each batch needs three requests.
+    let coded = [2.0, 1.3, 0.7, 1.0];
+    for (kind, batch) in [("coded", coded), ("data set", BATCH), ("snapshot", BATCH)] {
+        expect_within(Reader::of_kind(kind, "tcp").costs(1000, 1, MIB).0, LARGE);
+        let mut tries = (0..10).map(|_| Reader::of_kind(kind, "shm").costs(1000, 64, 4096));
+        let steady = tries.find(|(_, is_steady)| *is_steady);
+        expect_within(steady.expect("the machine is not always busy").0, batch);
+    }
 }
 
 /// Checks protocol BA5.

@@ -6,7 +6,7 @@ use client::{Layers, Since};
 use types::{
     id::SessionId,
     inode::{Inode, InodeData, Modified},
-    rpc::meta::LengthReport,
+    rpc::meta::{EDITS_MAX, LengthReport},
     user::Identity,
     version::TruncateVersion,
 };
@@ -15,7 +15,7 @@ use super::{
     Attributes, Buffered, ContentStamp, ContentVersion, Draft, InodeState, LeaseCheck,
     LeasedContent, Unreported, WriteLease,
 };
-use crate::cache::deferred::Deferred;
+use crate::cache::edits::Edits;
 
 impl InodeState {
     pub(crate) fn attributes(&self) -> &Attributes {
@@ -65,7 +65,7 @@ impl InodeState {
 
     /// Whether the chains have writes that the metadata server does not know of.
     pub(crate) fn has_unreported(&self) -> bool {
-        self.written != self.reported || self.deferred.is_some()
+        self.written != self.reported || self.edits.is_some()
     }
 
     /// Whether the file is open for writing, or was and has such writes.
@@ -82,7 +82,7 @@ impl InodeState {
     /// What to report. `None` when the metadata server knows of all writes.
     pub(crate) fn draft(&self) -> Option<Draft> {
         let (session, identity) = self.writer().unzip();
-        let identity = self.deferred.as_ref().map(|it| &it.identity).or(identity);
+        let identity = self.edits.as_ref().map(|it| &it.author).or(identity);
         self.has_unreported().then(|| Draft {
             session,
             identity: identity.cloned().unwrap_or_default(),
@@ -92,8 +92,12 @@ impl InodeState {
                 ask_chains: self.is_unsure,
                 count_holes: self.has_holes,
                 modified: self.modified,
-                attributes: self.deferred.as_ref().map(|it| it.attributes),
             },
+            edits: self
+                .edits
+                .as_ref()
+                .map(|it| it.list.clone())
+                .unwrap_or_default(),
             written: self.written,
             modifications: self.modifications,
         })
@@ -110,8 +114,25 @@ impl InodeState {
         })
     }
 
-    pub(crate) fn deferred(&self) -> Option<&Deferred> {
-        self.deferred.as_ref()
+    pub(crate) fn edits(&self) -> Option<&Edits> {
+        self.edits.as_ref()
+    }
+
+    /// These attributes of the file, with the edits that they lack.
+    pub(crate) fn edited(&self, mut inode: Inode) -> Inode {
+        if let Some(edits) = &self.edits {
+            edits.apply(&mut inode);
+        }
+        inode
+    }
+
+    /// Whether this user may add an edit, if the write lease is valid.
+    pub(crate) fn accepts_edit(&self, user: &Identity) -> bool {
+        (self.holds_lease() || self.is_returning_lease())
+&& self.writer().is_some_and(|(_, writer)| writer.uid == user.uid)
+// A report removes the capabilities of a file, which are among its extras.
+&& !self.attributes.inode.has_extras()
+&& self.edits().is_none_or(|it| it.author == *user && it.list.len() < EDITS_MAX)
     }
 
     /// Whether only the chains know the length.
@@ -143,9 +164,7 @@ impl InodeState {
     /// Whether the durable length is at least `end`. The caller knows that no other client has cut
     /// the file.
     pub(crate) fn is_durable_up_to(&self, end: u64) -> bool {
-        let is_known = !self.is_unsure && self.unended_truncate.is_none();
-        let durable = self.durable.filter(|_| is_known);
-        durable.is_some_and(|(version, length)| version == self.truncate_version && end <= length)
+        !self.is_unsure && self.unended_truncate.is_none() && end <= self.length
     }
 
     /// The sessions with which the server has given this client the write lease.
@@ -182,6 +201,14 @@ impl InodeState {
         !matches!(self.lease, WriteLease::None)
     }
 
+    /// Whether a request has changed the attributes under the write lease, and has not returned
+    /// them.
+    pub(crate) fn needs_refresh(&self) -> bool {
+        { self.lease }
+            .get()
+            .is_some_and(|it| it.changes != it.refreshed)
+    }
+
     /// The attributes for programs, if the write lease lets this client say them. Also returns
     /// since when it has the lease.
     pub(crate) fn own_attributes(
@@ -198,13 +225,11 @@ impl InodeState {
         if is_unknown || lease.changes != lease.refreshed || !is_valid(lease.session, lease.since) {
             return None;
         }
-        let mut inode = self.attributes.inode.clone();
+        let mut inode = self.edited(self.attributes.inode.clone());
         if let InodeData::File { length, .. } = &mut inode.data {
             *length = (*length).max(self.length()).max(buffered.end);
         }
-        if let Some(deferred) = &self.deferred {
-            deferred.attributes.apply(&mut inode);
-        }
+
         if buffered.has_data || self.has_unreported() {
             match self.modified {
                 // It was written before the client had the lease.

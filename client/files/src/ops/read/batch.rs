@@ -2,11 +2,11 @@
 //!
 //! Most reads need nothing but the chains: the range is inside of the file, none of its bytes are
 //! buffered here, all chunks exist, and no other client has changed the file meanwhile. Only
-//! another read gets a future of its own, which begins again with `FileSystem::read_up_to_end`.
+//! another read gets a future of its own, which begins again.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicUsize};
 
-use client::{Found, Layers, ReadRange, is_outdated};
+use client::{Content, Found, Layers, ReadRange, StorageClient, is_outdated};
 use common::{
     buf::{BUF_ALIGN, ProgramBuf, RegisteredBuf},
     env::Instant,
@@ -14,8 +14,10 @@ use common::{
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use types::{id::InodeId, layout::Layout, status::Status};
 
+use super::{Landed, Read};
 use crate::{
     FileSystem,
+    read::Freshness,
     tables::{
         handles::{FileHandle, HandleId},
         open_file::OpenFile,
@@ -42,15 +44,17 @@ impl BatchRead {
     }
 }
 
-/// The index of a read, and what `FileSystem::read_up_to_end` returns for it.
+/// The index of a read, and its bytes as in `Read`.
 pub type BatchResult = (usize, Result<(Option<RegisteredBuf>, Found), Status>);
 
 /// Reads under way. Dropping this abandons those that are not done.
 pub struct ReadBatch<'a> {
     files: &'a FileSystem,
     began: Instant,
-    /// The reads that the chains were asked for, with their indices.
-    asked: Vec<(usize, BatchRead, Readable)>,
+    /// The reads that the chains were asked for, with their indices and layers.
+    asked: Vec<(usize, BatchRead, Readable, usize)>,
+    /// Some are of data sets. Then the chains get little time, and failed reads begin again.
+    has_objects: bool,
     chains: Option<client::Reads>,
     others: Option<FuturesUnordered<BoxFuture<'a, BatchResult>>>,
 }
@@ -61,18 +65,7 @@ impl std::fmt::Debug for ReadBatch<'_> {
     }
 }
 
-/// Where the bytes of `FileSystem::read_into` are.
-#[derive(Debug)]
-pub enum Landed {
-    /// All are in the memory of the program.
-    There,
-    /// All are in a buffer, because of the transport or because another replica was asked.
-    InBuffer(RegisteredBuf),
-    /// The read needs more than the chains. The caller has to use `FileSystem::read_up_to_end`.
-    Nowhere,
-}
-
-/// The layer of an open file that most reads need.
+/// An open file, as far as the chains alone can answer reads.
 #[derive(Clone)]
 struct Readable {
     open: Arc<FileHandle>,
@@ -82,34 +75,49 @@ struct Readable {
 }
 
 impl Readable {
-    fn layer(&self) -> (InodeId, &Layout) {
-        let (file, first) = (
-            &self.open.file,
-            self.layers.as_deref().and_then(Layers::first),
-        );
-        first.map_or((file.inode, &file.layout), |(id, layout, _)| (id, layout))
+    /// The position of the layer to ask, if the read probably needs nothing else.
+    fn position(&self, storage: &StorageClient, read: &BatchRead) -> Option<usize> {
+        let file = &self.open.file;
+        match &self.layers {
+            _ if read.length == 0 || read.end() > self.end => None,
+            Some(layers) => layers.uppermost(read.offset..read.end()),
+            None => (file.data_set.is_none() || storage.is_served(&file.layout, read.offset))
+                .then_some(0),
+        }
+    }
+
+    fn layer(&self, position: usize) -> (InodeId, &Layout) {
+        let file = &self.open.file;
+        self.layers
+            .as_ref()
+            .map_or((file.inode, &file.layout), |it| it.at(position))
     }
 }
 
 impl FileSystem {
-    fn first_layer(&self, open: Arc<FileHandle>) -> Readable {
+    fn on_chains(&self, open: Arc<FileHandle>) -> Readable {
         let file = &open.file;
         // The buffer first, because bytes leave it only once they are on the chains.
-        let is_sent = file.data_set.is_none() && file.buffer.lock().is_empty();
-        let (length, layers) = (if is_sent { file.length() } else { 0 }, file.layers());
-        let limit = layers.as_deref().map_or(u64::MAX, |layers| {
-            let is_usable = self.ctx.is_current(file, layers)
-                && self.ctx.client.storage.use_layers(layers).is_ok();
-            layers
-                .first()
-                .filter(|_| is_usable)
-                .map_or(0, |(_, _, limit)| limit)
+        let is_sent = file.buffer.lock().is_empty();
+        let (length, layers) = (file.length(), file.layers());
+        let is_usable = layers.as_deref().is_none_or(|layers| {
+            file.data_set.is_none()
+                && self.ctx.is_current(file, layers)
+                && self.ctx.client.storage.use_layers(layers).is_ok()
         });
         Readable {
             open,
             layers,
-            end: length.min(limit),
+            end: if is_sent && is_usable { length } else { 0 },
         }
+    }
+
+    /// Whether a range is inside of a file that has no unreported writes here.
+    pub fn is_settled(&self, read: &BatchRead) -> bool {
+        self.ctx.handles.file(read.handle).is_ok_and(|open| {
+            let file = &open.file;
+            !file.is_dirty() && read.end() <= file.length() && file.check_kept().is_ok()
+        })
     }
 
     /// Up to where bytes that a read has just got from the chains are in a file. 0 if the metadata
@@ -123,14 +131,15 @@ impl FileSystem {
     }
 
     /// Begins reads of open files. Each has the result and the errors of
-    /// [`read_up_to_end`](Self::read_up_to_end).
-    pub fn read_batch(&self, reads: impl ExactSizeIterator<Item = BatchRead>) -> ReadBatch<'_> {
+    /// [`read`](Self::read) with [`Freshness::UpToEnd`].
+    pub fn read_many(&self, reads: impl ExactSizeIterator<Item = BatchRead>) -> ReadBatch<'_> {
         let asked = Vec::with_capacity(reads.len());
         let mut batch = ReadBatch {
             files: self,
             began: self.env().now(),
             asked,
             chains: None,
+            has_objects: false,
             others: None,
         };
         let (storage, mut last) = (self.ctx.storage().ok(), None::<(HandleId, Readable)>);
@@ -138,26 +147,29 @@ impl FileSystem {
         for (index, read) in reads.enumerate() {
             if last.as_ref().is_none_or(|(id, ..)| *id != read.handle) {
                 let open = self.ctx.handles.file(read.handle).ok();
-                last = open.map(|open| (read.handle, self.first_layer(open)));
+                last = open.map(|open| (read.handle, self.on_chains(open)));
             }
-            match &last {
-                Some((_, open))
-                    if read.length > 0 && read.end() <= open.end && storage.is_some() =>
-                {
+            let open = last
+                .as_ref()
+                .zip(storage.as_ref())
+                .and_then(|((_, open), storage)| Some((open, open.position(storage, &read)?)));
+            match open {
+                Some((open, position)) => {
+                    batch.has_objects |= open.open.file.data_set.is_some();
                     bytes += (read.length as usize).next_multiple_of(BUF_ALIGN);
-                    batch.asked.push((index, read, open.clone()));
+                    batch.asked.push((index, read, open.clone(), position));
                 }
                 _ => batch.read_alone(index, read),
             }
         }
         let mut memory: Option<RegisteredBuf> = None;
-        let ranges = batch.asked.iter().map(|(_, read, open)| {
+        let ranges = batch.asked.iter().map(|(_, read, open, position)| {
             // A disk can write only to whole pages.
             let pages = (read.length as usize).next_multiple_of(BUF_ALIGN);
             memory.take_if(|memory| memory.len() < pages);
             let memory = memory
                 .get_or_insert_with(|| self.buffers().allocate(bytes.min(SHARED_BYTES).max(pages)));
-            let (mut buf, (inode, layout)) = (memory.split_to(pages), open.layer());
+            let (mut buf, (inode, layout)) = (memory.split_to(pages), open.layer(*position));
             bytes -= pages;
             buf.truncate(read.length as usize);
             ReadRange {
@@ -167,22 +179,24 @@ impl FileSystem {
                 buf,
             }
         });
+        let storage = storage.map(|it| {
+            if batch.has_objects {
+                it.before_bucket()
+            } else {
+                it
+            }
+        });
         batch.chains = storage.map(|storage| storage.read_many(ranges));
         batch
     }
 
-    /// Reads a range of one chunk of an open file into the memory of a program. **A late replica
-    /// may write to it until the caller has ended the loan.** Unless the bytes are `There`, its
-    /// content is undefined.
-    ///
-    /// # Errors
-    /// As [`read`](Self::read), and `InvalidArgument` if the range is not inside of one chunk.
-    pub async fn read_into(
+    /// Reads into the memory of a program. `None` if the read needs more than the chains.
+    pub(super) async fn land(
         &self,
         handle: HandleId,
         offset: u64,
         into: ProgramBuf,
-    ) -> Result<Landed, Status> {
+    ) -> Result<Option<Read>, Status> {
         let (open, began) = (self.ctx.handles.file(handle)?, self.env().now());
         if open
             .file
@@ -192,44 +206,45 @@ impl FileSystem {
             Box::pin(self.ctx.refresh_layers(&open.file, began)).await?;
         }
         let (readable, end) = (
-            self.first_layer(open),
+            self.on_chains(open),
             offset.saturating_add(into.len() as u64),
         );
         let file = &readable.open.file;
         if end > readable.end {
-            return Ok(Landed::Nowhere);
+            return Ok(None);
         }
-        let storage = self.ctx.storage()?;
-        let read = match &readable.layers {
-            Some(layers) => storage
-                .read_layers_into(layers, offset, &into)
-                .await
-                .map(|found| (found, None)),
-            None => {
-                storage
-                    .read_into(file.inode, &file.layout, offset, into)
-                    .await
+        let content = match file.data_set {
+            Some(_) => Content::Object(file.inode, &file.layout, &AtomicUsize::new(0)),
+            None => file.content(readable.layers.as_deref()),
+        };
+        match self.ctx.storage()?.read(content, offset, into).await {
+            (Err(status), _) if !is_outdated(&status) => Err(status),
+            (Ok(found @ Found::All), bytes) if end <= self.unchanged(file, began) => {
+                self.ctx.uses.count(file, end - offset, 0);
+                let landed = if bytes.is_some() {
+                    Landed::InBuffer
+                } else {
+                    Landed::There
+                };
+                Ok(Some(Read {
+                    bytes,
+                    found,
+                    landed,
+                }))
             }
-        };
-        let (found, buf) = match read {
-            Err(status) if is_outdated(&status) => return Ok(Landed::Nowhere),
-            read => read?,
-        };
-        Ok(
-            if found == Found::All && end <= self.unchanged(file, began) {
-                buf.map_or(Landed::There, Landed::InBuffer)
-            } else {
-                Landed::Nowhere
-            },
-        )
+            _ => Ok(None),
+        }
     }
 }
 
 impl ReadBatch<'_> {
     fn read_alone(&mut self, index: usize, read: BatchRead) {
-        let reading = self
-            .files
-            .read_up_to_end(read.handle, read.offset, read.length);
+        let reading = self.files.parts.reads.read_file(
+            read.handle,
+            read.offset,
+            read.length,
+            Freshness::UpToEnd,
+        );
         let others = self.others.get_or_insert_default();
         others.push(reading.map(move |result| (index, result)).boxed());
     }
@@ -254,15 +269,18 @@ impl ReadBatch<'_> {
     fn take(&mut self, first: client::RangeRead, done: &mut Vec<BatchResult>) {
         let (mut next, mut last) = (Some(first), None);
         while let Some(client::RangeRead { index, result, buf }) = next {
-            let (index, read, Readable { open, .. }) = &self.asked[index];
+            let (index, read, Readable { open, .. }, _) = &self.asked[index];
             last.take_if(|(id, _)| *id != read.handle);
             let (_, end) = *last
                 .get_or_insert_with(|| (read.handle, self.files.unchanged(&open.file, self.began)));
             match result {
                 Ok(Found::All) if read.end() <= end => {
-                    done.push((*index, Ok((Some(buf), Found::All))))
+                    self.files.ctx.uses.count(&open.file, read.length.into(), 0);
+                    done.push((*index, Ok((Some(buf), Found::All))));
                 }
-                Err(status) if !is_outdated(&status) => done.push((*index, Err(status))),
+                Err(status) if !is_outdated(&status) && !self.has_objects => {
+                    done.push((*index, Err(status)))
+                }
                 _ => self.read_alone(*index, *read),
             }
             next = self.chains.as_mut().and_then(client::Reads::ready);

@@ -1,6 +1,6 @@
 //! Reading many ranges of open files with one call.
 //!
-//! With `land_ranges`, TCP puts the bytes of large reads into the memory of the caller
+//! With a `Lending`, TCP puts the bytes of large reads into the memory of the caller
 //! (protocol ZC2). Otherwise each byte is copied once, from the buffer that the network has filled.
 //! Long ranges are read in segments. So the buffers of one call are bounded however much it reads,
 //! and bytes are copied while others are still under way.
@@ -13,7 +13,7 @@ use futures::{
 };
 use types::status::Status;
 
-use crate::{FileSystem, Landed, tables::handles::HandleId};
+use crate::{FileSystem, Landed, ReadInto, read::Freshness, tables::handles::HandleId};
 
 /// Long ranges are cut at multiples of this, which is also a multiple of most chunk sizes.
 const SEGMENT_BYTES: usize = 4 << 20;
@@ -59,43 +59,17 @@ struct Ended {
 
 impl FileSystem {
     /// Reads several ranges of one or several files at the same time, each into the memory that it
-    /// names.
+    /// names. With `lending`, this needs no copy where the transport allows that.
     ///
     /// Returns for each range, in their order, how many bytes were read. This is less than the
     /// length of the range only if the file ends before. Ranges can go beyond the end of the file,
-    /// but this costs a request for its length ([`read_up_to_end`](Self::read_up_to_end)).
+    /// but this costs a request for its length ([`Freshness::UpToEnd`]).
     ///
     /// # Errors
     /// Each range has its own result, with the errors of [`read`](Self::read). The content of its
     /// memory is undefined after an error. If a server that a range needs does not answer in time,
     /// ranges that were not begun fail too.
     pub fn read_ranges<'a>(
-        &'a self,
-        ranges: Vec<FileRange<'a>>,
-    ) -> BoxFuture<'a, Vec<Result<usize, Status>>> {
-        self.read_all(ranges, None)
-    }
-
-    /// Does the same as [`read_ranges`](Self::read_ranges), without a copy where the transport
-    /// allows that.
-    ///
-    /// # Errors
-    /// As `read_ranges`.
-    pub fn land_ranges<'a>(
-        &'a self,
-        ranges: Vec<FileRange<'a>>,
-        lending: Lending,
-    ) -> BoxFuture<'a, Vec<Result<usize, Status>>> {
-        for range in &ranges {
-            self.count_own(
-                range.handle,
-                types::usage::Load::read(range.into.len() as u64),
-            );
-        }
-        self.read_all(ranges, Some(lending))
-    }
-
-    fn read_all<'a>(
         &'a self,
         ranges: Vec<FileRange<'a>>,
         lending: Option<Lending>,
@@ -105,6 +79,10 @@ impl FileSystem {
             let mut results: Vec<_> = ranges.iter().map(|range| Ok(range.into.len())).collect();
             let mut segments = Vec::new();
             for (index, range) in ranges.into_iter().enumerate() {
+                self.count_own(
+                    range.handle,
+                    types::usage::Load::read(range.into.len() as u64),
+                );
                 // Only a part of one chunk can land.
                 let chunk = self
                     .ctx
@@ -165,21 +143,22 @@ impl FileSystem {
             into,
             ..
         } = segment;
-        let mut landed = Landed::Nowhere;
-        if let Some(lending) = segment.lending.filter(|_| into.len() >= LANDED_MIN) {
-            let loan = lending.lend(into);
-            landed = self.read_into(handle, offset, loan.buf()).await?;
+        let wanted = u32::try_from(into.len()).expect("a segment has at most SEGMENT_BYTES");
+        let loan = segment
+            .lending
+            .filter(|_| into.len() >= LANDED_MIN)
+            .map(|it| it.lend(into));
+        let target = loan
+            .as_ref()
+            .map_or(ReadInto::Buffer(wanted, Freshness::UpToEnd), |it| {
+                ReadInto::Program(it.buf())
+            });
+        let read = self.read(handle, offset, target).await?;
+        drop(loan);
+        if read.landed == Landed::There {
+            return Ok(into.len());
         }
-        let buf = match landed {
-            Landed::There => return Ok(into.len()),
-            Landed::InBuffer(buf) => Some(buf),
-            Landed::Nowhere => {
-                let wanted =
-                    u32::try_from(into.len()).expect("a segment has at most SEGMENT_BYTES");
-                self.read_up_to_end(handle, offset, wanted).await?.0
-            }
-        };
-        let bytes = buf.as_deref().unwrap_or_default();
+        let bytes = read.bytes.as_deref().unwrap_or_default();
         into[..bytes.len()].copy_from_slice(bytes);
         Ok(bytes.len())
     }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use client::{Layers, StorageClient};
+use client::{Content, Layers, StorageClient};
 use common::{env::Instant, sync::Mutex};
 use types::{id::InodeId, layout::Layout, status::Status};
 
@@ -75,6 +75,11 @@ impl OpenFile {
     /// The newest stack that is known. `None` for an ordinary file.
     pub(crate) fn layers(&self) -> Option<Arc<Layers>> {
         self.state.get(InodeState::layers)
+    }
+
+    /// What holds its bytes if it has these layers, and belongs to no data set.
+    pub(crate) fn content<'a>(&'a self, layers: Option<&'a Layers>) -> Content<'a> {
+        layers.map_or(Content::Chunks(self.inode, &self.layout), Content::Layers)
     }
 
     /// `None` if a metadata server has to be asked before the next write.

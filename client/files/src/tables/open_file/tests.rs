@@ -70,7 +70,6 @@ fn a_truncate_by_another_client_replaces_the_reported_length() {
             ask_chains: false,
             count_holes: false,
             modified: Modified::Before,
-            attributes: None,
         }
     );
 }

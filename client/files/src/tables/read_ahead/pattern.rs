@@ -25,6 +25,9 @@ use std::{cmp::Reverse, iter, ops::Range};
 
 /// The longest range that is fetched with one read: the longest request of the kernel.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
+/// What the kernel reads ahead with one request by default (protocol SP3).
+const WINDOW_BYTES: u64 = 512 << 10;
+
 /// The shortest range that a run fetches.
 const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// How many pieces are fetched ahead of a run, and how many reads ahead of a stride: at first, and
@@ -32,8 +35,7 @@ const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// their arrival got little read-ahead.
 const REACH_START: u64 = 4;
 const REACH_MAX: u64 = 16;
-/// The number of requests that one page fault of a mapped file can cause, with the default value of
-/// `-o readahead`.
+/// The number of requests that one page fault of a mapped file can cause with `-o readahead=4096`.
 const BURST_READS: u64 = 4;
 /// Steps of equal length that make a stride.
 const STEPS_MIN: u64 = 3;
@@ -96,8 +98,8 @@ impl Run {
             longest: bytes,
             fetched_from: read.start,
             fetched_to: read.end,
-            phase: if bytes >= PIECE_BYTES {
-                read.end % PIECE_BYTES
+            phase: if bytes >= WINDOW_BYTES {
+                read.end % bytes.next_power_of_two().min(PIECE_BYTES)
             } else {
                 0
             },
@@ -144,7 +146,7 @@ impl Run {
             longest: self.longest.max(later.longest),
             fetched_from: self.fetched_from.min(later.fetched_from),
             fetched_to: self.fetched_to.max(later.fetched_to),
-            phase: if later.longest >= PIECE_BYTES {
+            phase: if later.longest >= self.longest.clamp(WINDOW_BYTES, PIECE_BYTES) {
                 later.phase
             } else {
                 self.phase
@@ -154,7 +156,14 @@ impl Run {
 
     /// How many bytes were read since this counts as a run.
     fn proven_bytes(&self) -> u64 {
-        self.bytes.saturating_sub(BURST_READS * self.longest)
+        // Loaders read tensors of a few megabytes in any order. What is fetched behind each one
+        // would be too old before its use.
+        let unit = if self.longest == WINDOW_BYTES {
+            PIECE_BYTES
+        } else {
+            self.longest
+        };
+        self.bytes.saturating_sub(BURST_READS * unit)
     }
 
     /// The next range to fetch, if it begins less than `window` bytes ahead.

@@ -98,7 +98,7 @@ impl Batch {
             }
         });
         let (mut batch, mut ended) = (
-            shared.files.read_batch(ranges),
+            shared.files.read_many(ranges),
             Vec::with_capacity(self.reads.len()),
         );
         while batch.next(&mut ended).await {

@@ -1,4 +1,4 @@
-//! The fields that an inode has only in an inner tree, a fileset, a snapshot, a clone or the trash.
+//! The fields that a new inode has only in an inner tree, a fileset or a clone.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,9 @@ pub struct RareInode {
     /// In a directory: how often it has come back from the trash. A kernel then knows that it is
     /// not the removed one. In a snapshot: its number.
     pub generation: u64,
+    /// In a file: identifies the last change of its mode, owner, times or extended attributes
+    /// that a program has asked for (protocol JN3).
+    pub attribute_version: u64,
     /// The fields of later releases.
     pub extensions: Extensions,
 }
@@ -57,6 +60,7 @@ impl RareFields for RareInode {
         number: None,
         trashed_ns: None,
         generation: 0,
+        attribute_version: 0,
         extensions: Extensions::NONE,
     };
 }

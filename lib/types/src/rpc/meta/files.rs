@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     id::{InodeId, LockOwner, SessionId},
     namespace::{inode::Modified, lock::FileLock},
-    rpc::meta::deferred::DeferredAttributes,
+    rpc::meta::journal::Edit,
     version::TruncateVersion,
 };
 
@@ -102,8 +102,6 @@ pub struct LengthReport {
     pub count_holes: bool,
     /// The modification time.
     pub modified: Modified,
-    /// What programs have set without a request of its own.
-    pub attributes: Option<DeferredAttributes>,
 }
 
 /// Ends a write session.
@@ -120,6 +118,8 @@ pub struct CloseRequest {
     /// and the session goes on: its end would remove the data. A report with an old truncate
     /// version is refused, and the session goes on too.
     pub keeps_removed: bool,
+    /// Changes of attributes that precede the report. The reply shows whether they were made.
+    pub edits: Vec<Edit>,
 }
 
 /// Reports a length.
@@ -134,6 +134,27 @@ pub struct SyncRequest {
     pub length: Option<LengthReport>,
     /// A program waits in fsync, so holes are counted later if that is possible.
     pub durable: bool,
+    /// Changes of attributes that precede the report. The reply shows whether they were made.
+    pub edits: Vec<Edit>,
+}
+
+/// A part of a `Batch`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JournalEntry {
+    /// Runs as `Sync` does.
+    Report(SyncRequest),
+    /// Runs as `Close` does.
+    Close(CloseRequest),
+}
+
+impl JournalEntry {
+    /// The file.
+    pub fn inode(&self) -> InodeId {
+        match self {
+            Self::Report(request) => request.inode,
+            Self::Close(request) => request.inode,
+        }
+    }
 }
 
 /// Asks for a top layer.

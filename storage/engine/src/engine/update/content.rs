@@ -9,7 +9,7 @@ use std::{ops::Range, sync::Arc};
 
 use common::buf::{RegisteredBuf, SharedBuf};
 use tokio::sync::SemaphorePermit;
-use types::checksum::Checksum;
+use types::{checksum::Checksum, stored_namespace::is_log};
 
 use super::{
     super::read::Source,
@@ -167,7 +167,13 @@ impl Inner {
             Some(hashed) => hashed.blocks().to_vec(),
             None => of_blocks(&bytes[..content.min(bytes.len())]).collect(),
         };
-        let data = LogData::new(request.key, bytes.clone());
+        // Only metadata servers read these chunks, so no client can see a header in the padding.
+        let padding = if is_log(request.key.chunk.inode) {
+            bytes.len().saturating_sub(content)
+        } else {
+            0
+        };
+        let data = LogData::new(request.key, bytes.clone(), padding);
         let patch = logged(blocks.start, sums, &data, 0);
         let keep = block_count(base.source.length());
         let payload = Some((data, bytes));
@@ -237,7 +243,7 @@ impl Inner {
         if !base.source.length().is_multiple_of(BLOCK_BYTES) {
             let changed = self.changed_blocks(request, base.source, shape, from - 1..from);
             let bytes = changed.await?;
-            let data = LogData::new(request.key, bytes.clone());
+            let data = LogData::new(request.key, bytes.clone(), 0);
             patches.push(logged(from - 1, of_blocks(&bytes).collect(), &data, 0));
             payload = Some((data, bytes));
         }
@@ -300,7 +306,7 @@ impl Inner {
             // Write only to the log now, which needs one sync instead of two. The bytes are folded
             // into the slot later.
             let bytes = self.concatenate(image.buffers);
-            let data = LogData::new(request.key, bytes.clone());
+            let data = LogData::new(request.key, bytes.clone(), 0);
             let detail = Blocks::in_slot(Vec::new()).patched(0, &[logged(0, image.sums, &data, 0)]);
             let detail = detail.expect("a patch of all blocks fits");
             return Ok(Written {

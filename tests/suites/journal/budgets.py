@@ -1,0 +1,110 @@
+"""What everyday programs wait for, and what a commit costs (protocol CC4 to CC7, JN1 to JN4)."""
+
+import os
+import re
+import shutil
+import sqlite3
+import time
+from pathlib import Path
+
+from aging import Measured
+from suite import PYTHON, penstock, run, start_substitute
+
+FILES = 200
+CHANGES = "create mkdir symlink link unlink rmdir rename open close sync set_attr set_xattr remove_xattr reserve thaw".split()
+# Each with the commits that it may wait for, for each file.
+PROGRAMS = {
+    "tar": (1.3, "tar xf tree.tar -C $0"),
+    "cp -r": (1.3, "cp -r tree/. $0"),
+    "cp -a": (1.3, "cp -a tree/. $0"),
+    "copytree": (1.3, f"{PYTHON} -c 'import shutil, sys; shutil.copytree(\"tree\", sys.argv[1], dirs_exist_ok=True)' $0"),
+    "rsync -a": (2.3, "rsync -a tree/ $0"),
+    "unzip": (1.3, "unzip -q tree.zip -d $0"),
+    "git": (1.3, "git --git-dir repository --work-tree $0 checkout-index --all"),
+    "pip": (1.3, "pip3 install -q --no-index --no-compile --prefix $0 tree-1-py3-none-any.whl"),
+    "cpio": (1.3, "cd tree; find . | cpio -pdm --quiet $0"),
+    "install": (1.3, "cd tree; for it in *; do install -Dp -m 755 -t $0/$it $it/*; done"),
+    "tarfile": (1.3, f"{PYTHON} -m tarfile -e tree.tar $0"),
+}
+
+
+def awaited(cluster):
+    counts = {it: cluster.metric("mount", "client_awaited_requests_total", f'"meta.{it}"') for it in CHANGES}
+    return counts | {"journal": cluster.metric("mount", "client_awaited_requests_total", '"journal"')}
+
+
+def expect(cluster, name, budget, count, work):
+    commits = lambda: cluster.metric("meta", "kv_commits_total")
+    before, began, all_before = awaited(cluster), time.monotonic(), commits()
+    work()
+    waits = {reason: it - before[reason] for reason, it in awaited(cluster).items() if it > before[reason]}
+    others = (commits() - all_before - sum(waits.values())) / (time.monotonic() - began)
+    print(f"  {name}: waits for {sum(waits.values()) / count:.2f} commits; {others:.0f} others a second")
+    assert 0 < sum(waits.values()) <= budget * count and others <= 100, waits
+
+
+def make_sources():
+    for number in range(FILES):
+        file = Path(f"tree/part{number // 20}/{number}.py")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(os.urandom(8000))
+        file.chmod([0o644, 0o755][number % 2])
+        os.setxattr(file, "user.origin", b"a source")
+    for form in "tar", "zip":
+        shutil.make_archive("tree", form, "tree")
+    run("sh", "-c", "git init -q --bare repository; git --git-dir repository --work-tree tree add .; cp -r tree wheel")
+    os.mkdir("wheel/tree-1.dist-info")
+    for name, text in dict(METADATA="Name: tree\nVersion: 1\n", WHEEL="Wheel-Version: 1.0\nRoot-Is-Purelib: true\n", RECORD="").items():
+        Path("wheel/tree-1.dist-info", name).write_text(text)
+    os.rename(shutil.make_archive("wheel", "zip", "wheel"), "tree-1-py3-none-any.whl")
+
+
+def programs():
+    make_sources()
+    start_substitute(Path("substitute").resolve())
+    contents = lambda top: sorted(it.read_bytes() for it in top.rglob("*.py"))
+    for store in "chains", "fdb":
+        with Measured("--kv", store) as cluster:
+            plain, managed = cluster.mount / "plain", cluster.mount / "managed"
+            run("mkdir", plain, managed)
+            penstock("fileset", "set", managed, "--max-bytes", "10GiB", "--trash", "1d")
+            run("setfacl", "-d", "-m", "u:7:rx", managed)
+            for top in plain, managed:
+                for number, (name, (budget, command)) in enumerate(PROGRAMS.items()):
+                    (top / str(number)).mkdir()
+                    if top == managed:
+                        penstock("snapshot", "create", managed, f"before-{number}")
+                    expect(cluster, f"{store}, {top.name}, {name}", budget, FILES, lambda: run("sh", "-c", command, top / str(number)))
+                    assert contents(top / str(number)) == contents(Path("tree"))
+
+
+def transactions():
+    with Measured() as cluster:
+        for mode, budget in ("delete", 3.1), ("wal", 1.1):
+            database = sqlite3.connect(cluster.mount / mode, isolation_level=None)
+            database.executescript(f"pragma journal_mode = {mode}; pragma synchronous = full; create table t (it)")
+            expect(cluster, f"SQLite, {mode}", budget, 200, lambda: [database.execute("insert into t values (1)") for _ in range(200)])
+            database.close()
+
+
+def creates(count=2000):
+    with Measured("--transport", "tcp") as cluster:
+        processes = [it for name in cluster.services() for it in cluster.processes(name)]
+
+        def counts():
+            threads = "".join(it.read_text() for process in processes for it in process.glob("task/*/status"))
+            switches = sum(map(int, re.findall(r"ctxt_switches:\s*(\d+)", threads)))
+            allocations = [cluster.metric(it, "process_allocations_total") for it in ("mount", "meta", "storage")]
+            return switches, cluster.metric("storage", "penstock_storage_log_bytes_total") / 1024, *allocations
+
+        os.chdir(cluster.mount)
+        before = counts()
+        for number in range(count):
+            os.close(os.open(str(number), os.O_CREAT | os.O_WRONLY))
+        costs = [round((now - then) / count, 1) for then, now in zip(before, counts())]
+        os.chdir(cluster.dir.parent)
+        print("  a create: {} context switches, {} KiB in the logs of the disks; allocations: {} mount, {} meta, {} storage".format(*costs))
+        assert all(0 < cost <= budget for cost, budget in zip(costs, (34, 20, 80, 150, 320)))
+
+
+ALL = [programs, transactions, creates]
