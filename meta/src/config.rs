@@ -27,6 +27,9 @@ pub enum KvKind {
     Fdb,
 }
 
+/// The default of `MetaConfig::leases_max`.
+pub(crate) const LEASES_MAX: usize = 4_000_000;
+
 /// Settings of one metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
@@ -62,6 +65,10 @@ pub struct MetaConfig {
     /// a directory that its clients no longer use. After that, the next use of the directory costs
     /// a commit.
     pub mark_ms: u64,
+    /// Limits the leases of all clients, and so their memory. Each covers a directory or a group of
+    /// files. Above three quarters of it, the oldest ones end, and clients have to ask again. Open
+    /// files can exceed it by 500,000.
+    pub leases_max: usize,
     /// Bytes per chunk of new files: a power of two from 65536 to 67108864.
     pub chunk_size: u32,
     /// Number of chains over which a new file is spread, if there are that many.
@@ -108,6 +115,7 @@ impl Default for MetaConfig {
             fdb_cluster_file: PathBuf::from("/etc/foundationdb/fdb.cluster"),
             fdb_prefix: "penstock/".to_owned(),
             mark_ms: 60_000,
+            leases_max: LEASES_MAX,
             chunk_size: 1 << 20,
             stripe_size: 16,
             garbage_grace_ms: 1000,
@@ -181,6 +189,9 @@ impl MetaConfig {
         }
         if self.mgmtd.is_empty() {
             return wrong("`mgmtd` names no manager".to_owned());
+        }
+        if self.leases_max < 256 {
+            return wrong("`leases_max` must be at least 256".to_owned());
         }
         if self.garbage_scan_ms == 0 {
             return wrong("`garbage_scan_ms` must be above 0".to_owned());

@@ -184,6 +184,11 @@ impl LeaseServer {
         }
     }
 
+    /// Applies `MetaConfig::leases_max`.
+    pub(crate) fn limit_to(&self, count: usize) {
+        self.table.lock().held_max = count;
+    }
+
     fn new_process(&self) -> ProcessId {
         ProcessId(self.env.random_u128())
     }

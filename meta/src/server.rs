@@ -139,6 +139,7 @@ impl Role for MetaConfig {
         "stripe_size",
         "garbage_grace_ms",
         "garbage_scan_ms",
+        "leases_max",
         "orphan_scan_s",
     ];
     type Error = ServeError;
@@ -593,6 +594,7 @@ fn start_lease_workers(
     refuse: Refuse,
 ) {
     let leases = &namespace.leases;
+    leases.limit_to(config.leases_max);
     let (ending, mut end) = (leases.clone(), starting.shutdown().signal());
     starting.spawn("end-polls", async move {
         end.wait().await;

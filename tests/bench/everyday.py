@@ -38,8 +38,9 @@ def drop_caches():
         sys.exit("this needs root to empty the caches before files are read")
 
 
-def transactions(directory, count):
+def transactions(directory, count, journal="delete"):
     database = sqlite3.connect(f"{directory}/test.db", isolation_level=None)
+    database.execute(f"pragma journal_mode = {journal}")
     database.execute("create table t (id integer primary key, word text)")
     for number in range(count):
         database.execute("insert into t values (?, ?)", (number, "w" * (number % 300)))

@@ -2,7 +2,7 @@
 
 usage: scripts/bench growth full [CHUNKS]       one node with 15 million chunks without data
        scripts/bench growth namespace [FILES]   5 million files, with a store of 100 times its cache
-       scripts/bench growth age [ROUNDS]        20 rounds of checkpoints and a KV cache
+       scripts/bench growth age [ROUNDS]        40 rounds of checkpoints and a KV cache, after 40 to warm up
        scripts/bench growth removal [NAMES]     direct writes after a removal, and `remove-tree`
 
 PENSTOCK_BIN names the program.
@@ -67,16 +67,19 @@ def namespace(files=5_000_000):
         print(f"  check takes {time.monotonic() - began:.0f} s and {usage.ru_maxrss / 1e3:.0f} MB ({1024 * usage.ru_maxrss / files:.0f} B a file)")
 
 
-def aged(rounds=20, warm_up=10):
-    """The pages of the allocator and some caches of libraries have no settings, and need several rounds to fill."""
+def aged(rounds=40, warm_up=40):
+    """Logs and retention times have to be full before the rounds count. Two have no setting and need a long warm-up:
+    results of changes stay for 30 minutes, and a node's journal takes nearly 40 rounds to reach the size at which it begins again.
+    """
     figures = []
     for one in age(warm_up + rounds, 4000):
         figures.append(one)
         print(f"round {len(figures) - warm_up}:", *(f"{it:.2f}" for it in one.values()), flush=True)
-    print(f"| | second round of the warm-up | round 2 | round {rounds} | ratio |\n| --- | --- | --- | --- | --- |")
+    print(f"| | second round of the warm-up | round 2 | round {rounds // 2} | ratio | peak of the warm-up | later peak | ratio |\n{'| --- ' * 8}|")
     for name in figures[0]:
-        cold, first, last = (figures[it][name] for it in (1, warm_up + 1, -1))
-        print(f"| {name} | {cold:.2f} | {first:.2f} | {last:.2f} | {last / first:.2f} |")
+        values = [it[name] for it in figures]
+        pairs = (values[warm_up + 1], values[warm_up + rounds // 2 - 1]), (max(values[:warm_up]), max(values[warm_up:]))
+        print(f"| {name} | {values[1]:.2f} |", *(f"{first:.2f} | {last:.2f} | {last / first:.2f} |" for first, last in pairs))
 
 
 def removal(names=160_000):

@@ -4,7 +4,7 @@ usage: scripts/bench results [--trial] [NAME=MOUNT...]
 
 Each MOUNT is the absolute path of another file system on the same disk as /var/tmp, to compare with.
 With --trial, all sizes are tiny, and the page and the chart are written below target/trial instead.
-It takes about eight minutes, and three more for each other file system.
+It takes about ten minutes, and five more for each other file system.
 """
 
 import datetime
@@ -13,15 +13,17 @@ import os
 import sys
 import tempfile
 from collections import defaultdict
+from pathlib import Path
 from statistics import median
 
-from everyday import drop_caches, make_sources, transactions
+import loads
+from everyday import make_sources
 from matplotlib import pyplot, rcParams
 from suite import TARGET, TOP, Cluster, isolate, penstock, run, script, seconds
 
 IS_TRIAL = "--trial" in sys.argv
 DOCS = TARGET / "trial" if IS_TRIAL else TOP / "docs"
-ROUNDS, SIZE_MIB, FILES, TRANSACTIONS, NAMES = (1, 64, 40, 10, 1000) if IS_TRIAL else (3, 256, 1000, 200, 5000)
+ROUNDS, SIZE_MIB, FILES, NAMES = (1, 64, 40, 1000) if IS_TRIAL else (3, 256, 1000, 5000)
 SHORT = f"--size {SIZE_MIB} --rounds {ROUNDS} --seconds 1"
 # As in production: each commit of the namespace is durable on a chain, and no memory is shared.
 PRODUCTION = "--storage 3 --replicas 3 --kv chains --transport tcp"
@@ -39,15 +41,9 @@ MOUNT = {
     "remove_1": "remove files, 1 thread",
     "create_4": "create files, 4 threads",
 }
-PROGRAMS = {
-    "tar": "tar x, small files",
-    "read": "read small files, nothing cached",
-    "remove": "rm -r, small files",
-    "copy": "cp -a, small files",
-    "clone": "git clone, small files",
-    "sqlite": "SQLite transactions",
-}
-CHARTED = ["write_1m_cached", "read_1m", "read_4k", "overwrite_4k", "create_1", "remove_1", *PROGRAMS]
+CHARTED = ["write_1m_cached", "read_1m", "read_4k", "overwrite_4k", "create_1", "remove_1"]
+CHARTED += ["tar x, small files", "cp -a, a Python environment", "git clone, small files"]
+CHARTED += ["first epoch over these samples", "remove the job's files", "SQLite transactions"]
 CHAIN = {
     "read_1m": "read 1 MiB, depth 16",
     "read_4k": "random read 4 KiB, depth 64",
@@ -67,9 +63,12 @@ def cell(figure, column="penstock"):
     return f"{figure[column] / divisor:,.0f}{suffix}"
 
 
+def table(head, rows):
+    return "".join(f"| {' | '.join(line)} |\n" for line in [head, ["---"] * len(head), *rows])
+
+
 def section(title, command, text, head, rows):
-    lines = [head, ["---"] * len(head), *rows]
-    return f"## {title}\n\n`penstock bench {command}`\n\n{text}\n\n" + "".join(f"| {' | '.join(line)} |\n" for line in lines)
+    return f"## {title}\n\n`penstock bench {command}`\n\n{text}\n\n{table(head, rows)}"
 
 
 def beside_fio(title, command, text):
@@ -83,72 +82,75 @@ def beside_fio(title, command, text):
     return section(title, command, text, head, rows)
 
 
-def run_programs(directory):
-    """Files or transactions per second, by the keys of PROGRAMS."""
-    unpacked = f"{directory}/unpacked"
-    os.mkdir(unpacked)
+def cpu_seconds():
+    """Of the whole machine, because the servers of the other file systems are not known."""
+    user, nice, system, _, _, hard, soft = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK")
 
-    def rate(*command):
-        took = seconds(run, *command)
-        # The next program must not pay for the writes of this one.
+
+def timed(load):
+    for step, count, work in load:
+        before = cpu_seconds()
+        yield step, (count, seconds(work), cpu_seconds() - before)
+        # The next step must not pay for the writes of this one.
         run("sync")
-        return FILES / took
-
-    def read(*paths):
-        return ["find", *paths, "-type", "f", "-exec", "cksum", "{}", "+"]
-
-    # The sources come from memory.
-    run(*read("source"))
-    rates = {
-        "tar": rate("tar", "--extract", "--file", "source/tree.tar", "--directory", unpacked),
-        "copy": rate("cp", "-a", "source/tree", f"{directory}/copy"),
-        "clone": rate("git", "clone", "--quiet", "--no-local", "source/repository", f"{directory}/clone"),
-        "sqlite": TRANSACTIONS / seconds(transactions, directory, TRANSACTIONS),
-    }
-    drop_caches()
-    rates["read"] = rate(*read(unpacked))
-    rates["remove"] = rate("rm", "-r", unpacked)
-    return rates
 
 
-def mounts(directories):
-    """The figures of each file system by its name, in the form of `penstock bench mount --json`."""
-    systems = {name: measure(f"mount {directory} --raw . {SHORT}") for name, directory in directories.items()}
+def programs(directories):
+    """The count, the seconds and the CPU seconds of each step, by step and file system."""
     make_sources("source", FILES)
-    rates = defaultdict(list)
-    for _ in range(ROUNDS):
-        for name, directory in (directories | {"local disk": "."}).items():
-            print(f"everyday programs on {name}")
+    found = defaultdict(lambda: defaultdict(list))
+    for load in [lambda top: loads.everyday(top, FILES)] * ROUNDS + [lambda top: loads.job(top / "job", 4 * FILES, SIZE_MIB // 2)]:
+        for name, directory in directories.items():
+            print(f"programs on {name}")
             with tempfile.TemporaryDirectory(dir=directory) as work:
-                for key, rate in run_programs(work).items():
-                    rates[name, key].append(rate)
-    for name, figures in systems.items():
-        for key in PROGRAMS:
-            figures[key] = {"unit": "per_second", "penstock": median(rates[name, key]), "raw": median(rates["local disk", key])}
-    return systems
+                for step, figures in timed(load(Path(work))):
+                    found[step][name].append(figures)
+    return {step: {name: list(map(median, zip(*rounds))) for name, rounds in systems.items()} for step, systems in found.items()}
 
 
-def draw(systems):
+def remove_tree(cluster):
+    """The seconds that `remove-tree` takes for the files of the job."""
+    remove = lambda top: cluster.admin("file", "remove-tree", f"/{top.name}")
+    *_, (_, (_, took, _)) = timed(loads.job(cluster.mount / "job", 4 * FILES, SIZE_MIB // 2, remove))
+    return took
+
+
+def programs_section(steps, names, removal):
+    rows = []
+    for step, systems in steps.items():
+        count, took, _ = systems["Penstock"]
+        ratio = f"{took / min(systems[it][1] for it in names[1:]):.2f}" if names[1:] else ""
+        rows.append([step, f"{count:,}", *(f"{wall:.2f} ({cpu:.2f})" for _, wall, cpu in systems.values()), ratio])
+    return f"""## Everyday programs and a training job
+
+The figures are seconds until the program ends, without a final sync. The CPU seconds of the whole machine are in
+parentheses. The ratio is Penstock's time divided by that of the fastest other mount. Small files have about 4 KB.
+The job begins with the copy of its environment, and runs once.
+
+{table(["what", "count", *names, "local disk", "ratio"], rows)}
+`penstock admin file remove-tree` removes the job's files in {removal:.2f} s, and frees their space in the background.
+"""
+
+
+def draw(systems, steps):
     rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "penstock", "font.family": "sans-serif", "font.size": 9})
     chart, plots = pyplot.subplots(4, 3, figsize=(10, 2 + 1.1 * len(systems)), sharey=True, layout="constrained")
     for plot, key in zip(plots.flat, CHARTED):
-        figures = [it[key] for it in reversed(systems.values())]
+        rate = lambda count, took, _: {"unit": "per_second", "penstock": count / took}
+        figures = [rate(*steps[key][name]) if key in steps else systems[name][key] for name in reversed(systems)]
         colors = ["#aab2bd"] * (len(systems) - 1) + ["#1f6feb"]
         bars = plot.barh(list(reversed(systems)), [it["penstock"] for it in figures], color=colors)
         plot.bar_label(bars, [cell(it) for it in figures], padding=3)
-        plot.set_title((MOUNT | PROGRAMS)[key], loc="left", fontsize=10)
+        plot.set_title(MOUNT.get(key, key), loc="left", fontsize=10)
         plot.set(xticks=[], xlim=(0, 1.45 * max(it["penstock"] for it in figures)), frame_on=False)
         plot.tick_params(length=0)
     chart.savefig(DOCS / "images/benchmarks.svg", metadata={"Date": None, "Creator": None})
 
 
 def mount_section(systems):
-    rows = [[what, *(cell(it[key]) for it in systems.values()), cell(systems["Penstock"][key], "raw")] for key, what in (MOUNT | PROGRAMS).items()]
-    text = (
-        f"Penstock is the cluster of `penstock dev up {PRODUCTION}`, on one disk.\n"
-        f"The file systems ran one after the other. The last rows time everyday programs with {FILES:,} files of about 4 KB, and\n"
-        f"with {TRANSACTIONS} transactions. They count files or transactions per second until the program ends, without a final sync."
-    )
+    rows = [[what, *(cell(it[key]) for it in systems.values()), cell(systems["Penstock"][key], "raw")] for key, what in MOUNT.items()]
+    text = f"Penstock is the cluster of `penstock dev up {PRODUCTION}`, on one disk.\nThe file systems ran one after the other."
     return section("Through a mount", f"mount DIR --raw DIR {SHORT}", text, ["what", *systems, "local disk"], rows)
 
 
@@ -177,10 +179,13 @@ others = dict(word.split("=", 1) for word in words)
 script("packages", "fio:fio", "git:git")
 isolate(environment="bench")
 with Cluster(*PRODUCTION.split()) as cluster:
-    systems = mounts({"Penstock": cluster.mount} | others)
+    directories = {"Penstock": cluster.mount} | others
+    systems = {name: measure(f"mount {directory} --raw . {SHORT}") for name, directory in directories.items()}
+    steps, removal = programs(directories | {"local disk": "."}), remove_tree(cluster)
 shared = "Large writes are compared with a third of the speed of fio, because all three replicas are on one disk."
 sections = [
     mount_section(systems),
+    programs_section(steps, list(systems), removal),
     beside_fio("One chain, without a mount", f"chain --transport tcp {SHORT}", shared),
     beside_fio("Rings", f"ring --transport tcp {SHORT}", "The same through a ring of a mount."),
     namespace_section(),
@@ -188,7 +193,7 @@ sections = [
 ]
 for directory in "images", "reference/benchmarks":
     (DOCS / directory).mkdir(parents=True, exist_ok=True)
-draw(systems)
+draw(systems, steps)
 head = f"""# Results
 
 `scripts/bench results` has written this page: {penstock("--version").strip()} on {os.cpu_count()} cores, {datetime.date.today()}.

@@ -70,9 +70,9 @@ def put_many(directory, count, size):
 def age(rounds, values):
     """Each round writes and removes half of what the disks hold, and restarts one node. Yields its figures."""
     # Caches and logs have to be full after a round, and the allocator must return what is free.
-    os.environ["MIMALLOC_PURGE_DELAY"] = "0"
+    os.environ.update(MIMALLOC_PURGE_DELAY="0", MIMALLOC_PAGE_FULL_RETAIN="0", MIMALLOC_GENERIC_COLLECT="1000")
     storage = dict(forget_seconds=1, capacity_bytes=128 << 20, memory_bytes=4 << 20, buffer_bytes=0)
-    meta = {"cleanup_delay_s": 1, "garbage_scan_ms": 500, "chunk_size": 65536, "embedded.log_bytes": 1 << 20, "embedded.cache_bytes": 1 << 20}
+    meta = {"cleanup_delay_s": 1, "garbage_scan_ms": 500, "leases_max": 256, "chunk_size": 65536, "embedded.log_bytes": 1 << 20, "embedded.cache_bytes": 1 << 20}
     with Measured(storage=storage, meta=meta, mgmtd={"raft.snapshot_entries": 4, "events_kept": 8}) as cluster:
         top, data = cluster.mount, os.urandom(8 << 20)
         penstock("admin", "chain", "create", "--code", "2+1", "--table", 2, "--count", 2)

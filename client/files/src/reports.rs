@@ -260,7 +260,7 @@ pub(crate) fn lose_edits(ctx: &Context, file: &OpenFile, reason: &str) {
         let message = format!("attributes that a program has set are lost: {reason}");
         tracing::error!(file = ctx.describe(file.inode), "{message}");
         ctx.errors
-            .add(file.inode, Status::new(StatusCode::DataLost, message));
+            .add_lost_edits(file.inode, Status::new(StatusCode::DataLost, message));
         file.state.apply(|it| it.replace_edits(None));
     }
 }

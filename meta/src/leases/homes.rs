@@ -168,8 +168,9 @@ impl LeaseServer {
         // This server may have waited for long, and what it knows from an earlier time is over.
         // Requests that are running have tickets.
         let (recent, valid_until) = (std::mem::take(&mut table.recent), table.valid_until);
+        let held_max = table.held_max;
         *table = Table::new(self.new_process(), now);
-        (table.recent, table.valid_until) = (recent, valid_until);
+        (table.recent, table.valid_until, table.held_max) = (recent, valid_until, held_max);
         let is_stored = true;
         table.homes.extend(records.iter().map(|(client, home)| {
             (

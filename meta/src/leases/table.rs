@@ -29,7 +29,7 @@ use super::{
     silence::{Heard, Silence},
     writers::{TermId, Writers},
 };
-use crate::{leases::Opened, store::server::leased::Home};
+use crate::{config::LEASES_MAX, leases::Opened, store::server::leased::Home};
 
 pub(crate) use self::holders::Granted;
 
@@ -198,7 +198,7 @@ impl Table {
             current: BTreeMap::new(),
             holders: HashMap::new(),
             held: 0,
-            held_max: holders::HELD_MAX,
+            held_max: LEASES_MAX,
             granted: 0,
             first_end: now,
             ended: BTreeMap::new(),

@@ -527,7 +527,7 @@ async fn clients_that_read_more_than_the_table_holds_keep_their_terms() {
             &LeaseServer::new(&env),
             100 * usize::try_from(count).unwrap(),
         );
-        leases.table.lock().held_max = most;
+        leases.limit_to(most);
         let read = |number: u64| async move {
             let mut client = Client::new(leases, ClientId(number.into())).await;
             let term = client.last.term;
@@ -549,6 +549,21 @@ async fn clients_that_read_more_than_the_table_holds_keep_their_terms() {
             stored = left;
         }
     }
+}
+
+/// Checks protocol GW8 and LE5.
+#[tokio::test(start_paused = true)]
+async fn a_full_table_still_protects_open_files() {
+    let leases = &LeaseServer::new(&Env::seeded(1));
+    leases.limit_to(0);
+    let (mut client, file) = (
+        Client::new(leases, READER).await,
+        Fact::Inode(InodeId(1 << 8)),
+    );
+    assert!(!client.reads(&name("config")) && client.reads(&file));
+    assert!(!client.poll().await.is_empty());
+    // A lease that the client has kept is not ended again at once.
+    assert!(client.reads(&file) && client.poll().await.is_empty());
 }
 
 /// Checks protocol GW8.

@@ -8,6 +8,7 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode,
     header::{ETAG, IF_MATCH, IF_NONE_MATCH},
 };
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 use types::checksum::Checksum;
 
 use super::{Body, Content, LocalBucket, Object, error, object_of, respond};
@@ -15,6 +16,10 @@ use crate::answers::CRC32C;
 
 /// The header that names the version of a file.
 pub(super) const VERSION: HeaderName = HeaderName::from_static("x-amz-meta-penstock-version");
+
+/// The extended attribute with the entity tag and the version of an object in a directory. Without
+/// it, a mover that was killed would take its own objects for those of others.
+const VERSION_ATTRIBUTE: &str = "user.penstock.version";
 
 /// The parts of an object that is not complete.
 #[derive(Debug, Default)]
@@ -110,13 +115,15 @@ impl LocalBucket {
             Some(_) if !is_inside(change.key) => {
                 return error(StatusCode::BAD_REQUEST, "InvalidObjectName");
             }
-            Some(directory) => match write_file(&directory.join(change.key), &content) {
-                Ok(object) => object,
-                Err(problem) => {
-                    tracing::warn!(%problem, key = change.key, "cannot write to a local bucket");
-                    return error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError");
+            Some(directory) => {
+                match write_file(&directory.join(change.key), &content, version.as_ref()) {
+                    Ok(object) => object,
+                    Err(problem) => {
+                        tracing::warn!(%problem, key = change.key, "cannot write to a local bucket");
+                        return error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError");
+                    }
                 }
-            },
+            }
             None => Object {
                 length: content.len() as u64,
                 etag: etag_of(&content),
@@ -220,6 +227,12 @@ impl LocalBucket {
 
     /// The version of the file from which the present object was uploaded.
     pub(super) fn version_of(&self, key: &str, etag: &str) -> Option<HeaderValue> {
+        let mut value = [0; 512];
+        if let Some(directory) = &self.directory
+            && let Ok(length) = getxattr(directory.join(key), VERSION_ATTRIBUTE, &mut value[..])
+        {
+            return HeaderValue::from_bytes(value[..length].strip_prefix(etag.as_bytes())?).ok();
+        }
         let versions = self.versions.lock();
         let (same, version) = versions.get(key)?;
         (same == etag).then(|| version.clone())
@@ -246,13 +259,39 @@ fn with_etag(mut response: Response<Body>, etag: &str) -> Response<Body> {
 }
 
 /// Replaces a file as a whole.
-fn write_file(path: &Path, content: &[u8]) -> io::Result<Object> {
+fn write_file(path: &Path, content: &[u8], version: Option<&HeaderValue>) -> io::Result<Object> {
     if let Some(above) = path.parent() {
         fs::create_dir_all(above)?;
     }
     let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
+    temporary.push(".penstock-new");
     fs::write(&temporary, content)?;
+    if let Some(version) = version {
+        let value = [
+            object_of(temporary.as_ref())?.etag.as_bytes(),
+            version.as_bytes(),
+        ]
+        .concat();
+        // On a file system without extended attributes, only this process knows the version.
+        let _unsupported = setxattr(&temporary, VERSION_ATTRIBUTE, &value, XattrFlags::empty());
+    }
     fs::rename(&temporary, path)?;
     object_of(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_keeps_versions_for_the_next_process() {
+        let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+        let (path, version) = (directory.path().join("x"), HeaderValue::from_static("7"));
+        fs::write(path.with_extension("new"), "another object").unwrap();
+        let object = write_file(&path, b"content", Some(&version)).unwrap();
+        let next = LocalBucket::of_directory("local", directory.path());
+        assert_eq!(next.version_of("x", &object.etag), Some(version));
+        assert_eq!(next.version_of("x", "\"changed\""), None);
+        assert!(path.with_extension("new").exists());
+    }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use common::{buf::SharedBuf, env::Instant};
 use types::{
     chunk::{ChunkId, ChunkMeta},
+    codec,
     rpc::storage::{Change, ForwardReply, ForwardRequest, UpdateDone},
     status::{Status, StatusCode},
     target::PublicState,
@@ -16,6 +17,7 @@ use crate::{
     node::Node,
     replica::{
         follow::{Follow, on_forward, reply},
+        horizon::Horizon,
         role::Standing,
         update::VERSION_MAX,
     },
@@ -38,6 +40,7 @@ pub(crate) async fn forward(
 ) -> Result<ForwardReply, Status> {
     check_shape(&request, payload.as_ref())?;
     let payload = check_payload(payload, request.checksum)?;
+    check_horizon(&request, payload.as_deref())?;
     let (target, version) = (node.target_of(request.chain)?, request.chain_version);
     // A whole chunk may come from a resync, which does not count as a client.
     let is_client = matches!(request.change, Some(Change::Update(_)));
@@ -109,6 +112,20 @@ pub(crate) async fn forward(
     let made = change::make(node, &target, &new, had_pending, deadline).await;
     made.map(made_now)
         .map_err(|status| full_while_syncing(node, &target, state, status))
+}
+
+/// Other content in the chunk of the horizon would raise its version, and this target would then
+/// refuse all new chunks of its predecessor.
+fn check_horizon(request: &ForwardRequest, payload: Option<&[u8]>) -> Result<(), Status> {
+    let is_horizon = |bytes| codec::decode::<Horizon>(bytes).is_ok();
+    if request.chunk == ChunkId::HORIZON
+        && request.change.is_some()
+        && !payload.is_some_and(is_horizon)
+    {
+        let why = "the chunk of the horizon takes only a whole horizon";
+        return Err(Status::new(StatusCode::InvalidArgument, why).refused());
+    }
+    Ok(())
 }
 
 /// The record of the chunk. Fails for a request that may be about a file which this target has

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from aging import Measured
-from suite import PYTHON, penstock, run, start_substitute
+from suite import PYTHON, penstock, put, run, start_substitute
 
 FILES = 200
 CHANGES = "create mkdir symlink link unlink rmdir rename open close sync set_attr set_xattr remove_xattr reserve thaw".split()
@@ -107,4 +107,24 @@ def creates(count=2000):
         assert all(0 < cost <= budget for cost, budget in zip(costs, (34, 20, 80, 150, 320)))
 
 
-ALL = [programs, transactions, creates]
+def data(reads=16_384):
+    """A small file is one update, and small direct reads share their requests (protocol SP2)."""
+    with Measured("--transport", "tcp", "--storage", "1", "--kv", "embedded") as cluster:
+        updates = lambda: cluster.metric("storage", "penstock_storage_updates_total")
+        before = updates()
+        for number in range(FILES):
+            with open(cluster.mount / str(number), "wb", buffering=0) as file:
+                file.writelines([b"x" * 1000] * 8)
+        run("sync", *cluster.mount.iterdir())
+        assert FILES <= updates() - before <= 1.05 * FILES, updates() - before
+
+        put(cluster.mount / "large", bytes(4096 * reads))
+        counts = lambda: (cluster.metric("storage", "net_requests_total"), cluster.metric("mount", "process_allocations_total"))
+        before = counts()
+        run("fio", f"--filename={cluster.mount}/large", *"--name=reads --rw=randread --bs=4k --direct=1 --ioengine=libaio --iodepth=32".split())
+        requests, allocations = ((now - then) / reads for then, now in zip(before, counts()))
+        print(f"  a read at depth 32: {requests:.2f} requests, {allocations:.1f} allocations in the mount")
+        assert 0 < requests <= 0.3 and allocations <= 14
+
+
+ALL = [programs, transactions, creates, data]

@@ -27,6 +27,11 @@ def attempt(errors, name, call, *arguments):
     except OSError as error:
         assert error.errno == errno.ENOSPC, (name, error)
         errors.append(name)
+def write(file, data, offset):
+    # The kernel splits a write. If only a later part finds no space, it returns a short count.
+    while data:
+        count = os.pwrite(file, data, offset)
+        data, offset = data[count:], offset + count
 complete, refused, number = [], 0, 0
 while refused < REFUSED:
     number += 1
@@ -36,7 +41,7 @@ while refused < REFUSED:
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
     other = os.open(path, os.O_WRONLY)
     for offset in range(0, LENGTH, LENGTH // 5):
-        attempt(errors, 'write', os.pwrite, file, b'%05d' % number * (LENGTH // 25), offset)
+        attempt(errors, 'write', write, file, b'%05d' % number * (LENGTH // 25), offset)
     if number % 3:
         attempt(errors, 'fsync', os.fsync, file)
         # The same error is not reported again, neither here nor to the other program.

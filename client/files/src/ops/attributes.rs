@@ -222,7 +222,7 @@ impl FileSystem {
         let (inode, is_emptied) = (request.inode, request.change.length == Some(0));
         let changed = self.change_in_order(identity, request).await?;
         if is_emptied {
-            self.ctx.errors.forget(inode);
+            self.ctx.errors.forget_data(inode);
         }
         Ok(changed)
     }

@@ -13,7 +13,7 @@
 //!   (`unwritten`).
 //!
 //! Failures are kept after the last close of their file, also for the next process. They are
-//! forgotten when the file is emptied.
+//! forgotten when the file is emptied, unless attributes are lost too.
 
 use std::{
     collections::BTreeMap,
@@ -41,10 +41,18 @@ struct Failures {
     files: BTreeMap<InodeId, Failure>,
 }
 
+impl Failures {
+    fn unseen_lost_edits(&self, inode: InodeId) -> Option<&Status> {
+        let failure = self.files.get(&inode)?;
+        (failure.has_lost_edits && !failure.is_synced).then_some(&failure.status)
+    }
+}
+
 #[derive(Debug)]
 struct Failure {
     number: u64,
     status: Status,
+    has_lost_edits: bool,
     /// An fsync has returned it.
     is_synced: bool,
     kept: HandoverRecord,
@@ -56,6 +64,7 @@ struct FailureRecord {
     inode: InodeId,
     number: u64,
     status: Status,
+    has_lost_edits: bool,
 }
 
 impl FailureRecord {
@@ -85,10 +94,12 @@ impl WriteErrors {
                 inode,
                 number,
                 status,
+                has_lost_edits,
             } = found.content;
             let failure = Failure {
                 number,
                 status,
+                has_lost_edits,
                 is_synced: found.kept.get(FailureRecord::IS_SYNCED),
                 kept: found.kept,
             };
@@ -106,7 +117,20 @@ impl WriteErrors {
     }
 
     pub(crate) fn add(&self, inode: InodeId, status: Status) {
+        self.insert(inode, status, false);
+    }
+
+    /// Attributes are lost. Until an fsync has returned that, nothing hides it (protocol JN8).
+    pub(crate) fn add_lost_edits(&self, inode: InodeId, status: Status) {
+        self.insert(inode, status, true);
+    }
+
+    fn insert(&self, inode: InodeId, status: Status, has_lost_edits: bool) {
         let failures = &mut *self.0.lock();
+        let (status, has_lost_edits) = match failures.unseen_lost_edits(inode) {
+            Some(earlier) => (earlier.clone(), true),
+            None => (status, has_lost_edits),
+        };
         failures.last += 1;
         if let Some(last) = failures.handover.counter(Counter::Failure) {
             last.store(failures.last, Ordering::Relaxed);
@@ -115,11 +139,13 @@ impl WriteErrors {
             inode,
             number: failures.last,
             status,
+            has_lost_edits,
         };
         let failure = Failure {
             number: failures.last,
             kept: failures.handover.keep(Kind::Failure, &record),
             status: record.status,
+            has_lost_edits,
             is_synced: false,
         };
         failures.files.insert(inode, failure);
@@ -193,7 +219,15 @@ impl WriteErrors {
         unseen.collect()
     }
 
-    /// The file was emptied or removed, so nothing of it is missing.
+    /// The file was emptied, so none of its data is missing.
+    pub(crate) fn forget_data(&self, inode: InodeId) {
+        let mut failures = self.0.lock();
+        if failures.unseen_lost_edits(inode).is_none() {
+            failures.files.remove(&inode);
+        }
+    }
+
+    /// The file was removed, so nothing of it is missing.
     pub(crate) fn forget(&self, inode: InodeId) {
         self.0.lock().files.remove(&inode);
     }
@@ -242,6 +276,22 @@ mod tests {
         errors.add(FILE, full());
         errors.forget(FILE);
         assert!(errors.synced(FILE, &late).is_ok() && errors.is_empty());
+    }
+
+    /// Checks protocol JN8.
+    #[test]
+    fn neither_a_truncate_nor_a_later_failure_hides_lost_attributes() {
+        let (errors, lost) = (
+            WriteErrors::default(),
+            Status::new(StatusCode::DataLost, "the owner"),
+        );
+        errors.add_lost_edits(FILE, lost.clone());
+        errors.add(FILE, full());
+        errors.forget_data(FILE);
+        assert_eq!(errors.synced(FILE, &errors.opened(FILE)), Err(lost));
+        errors.add(FILE, full());
+        errors.forget_data(FILE);
+        assert!(errors.is_empty());
     }
 
     #[test]

@@ -19,8 +19,10 @@ use crate::leases::{recent::Ticket, writers::TermId};
 /// Otherwise clients that each create one file in a directory would all be told of each other's
 /// files.
 const NOTICES_MAX: u32 = 64;
-/// The most leases of all clients together. Above three quarters, the oldest ones end.
-pub(super) const HELD_MAX: usize = 4_000_000;
+
+/// A full table still grants so many leases on files, because an open file needs one to keep its
+/// content (protocol LE5).
+const RESERVE: usize = 500_000;
 /// The most leases that one call ends or drops (protocol GW8).
 pub(super) const STEP: usize = 2048;
 /// A client with more leases would take longer to give them up than to wait for the end of its
@@ -96,7 +98,13 @@ impl Table {
     ) -> Granted {
         let mut granted = Granted::default();
         let is_present = self.current.get(&client) == Some(&id) && self.has_term(client, now);
-        if !is_present || self.is_ending || self.held >= self.held_max {
+        let is_of_file = |fact: &Fact| matches!(fact.unit(), Unit::Group(_));
+        let reserve = if facts.iter().all(is_of_file) {
+            RESERVE
+        } else {
+            0
+        };
+        if !is_present || self.is_ending || self.held >= self.held_max.saturating_add(reserve) {
             return granted;
         }
         self.drop_ended(facts.len(), now);
@@ -113,7 +121,7 @@ impl Table {
                 granted.except.push(fact.clone());
             }
         }
-        let is_of_file = |fact: &Fact| matches!(fact.unit(), Unit::Group(_));
+
         let is_useless = !facts.is_empty() && granted.except.len() == facts.len();
         granted.is_cacheable = !is_useless && !granted.except.iter().any(is_of_file);
         let mut except = granted.except.iter().peekable();
@@ -161,6 +169,7 @@ impl Table {
         else {
             return;
         };
+        let (has_asked, before) = (!term.surplus.0.is_empty(), self.held);
         // One that was granted again since has another key.
         for lease in term
             .surplus
@@ -170,6 +179,10 @@ impl Table {
         {
             release(&mut self.holders, id, lease);
             self.held -= 1;
+        }
+        if has_asked && self.held == before {
+            // The client needs them for open files. Asking again at once would keep both busy.
+            return;
         }
         let wanted = self.held_max / 4 * 3;
         let count = term

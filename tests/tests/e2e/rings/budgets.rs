@@ -16,6 +16,8 @@ const FILE_BYTES: usize = 16 * MIB;
 /// The budgets for `Reader::costs` of small reads in a batch, and of large reads.
 const BATCH: [f64; 4] = [1.0, 0.65, 0.5, 1.0];
 const LARGE: [f64; 4] = [70.0, f64::MAX, f64::MAX, 0.03];
+/// A batch needs a request for each node, whether its file is coded or not.
+const THREE_NODES: [f64; 4] = [2.0, 1.3, 0.7, 1.0];
 
 struct Reader {
     cluster: Cluster,
@@ -38,8 +40,13 @@ impl Reader {
     }
 
     /// Reads the same bytes from a data set, an older layer of a snapshot, or a coded file.
+    /// A "spread" file is a plain one on as many nodes as the coded one needs.
     fn of_kind(kind: &str, transport: &str) -> Self {
-        let nodes = if kind == "coded" { "3" } else { "1" };
+        let nodes = if matches!(kind, "coded" | "spread") {
+            "3"
+        } else {
+            "1"
+        };
         let cluster = Cluster::up(&["--storage", nodes, "--transport", transport, "--bucket"]);
         let (top, source) = (
             cluster.mount().join("top"),
@@ -58,6 +65,9 @@ impl Reader {
                 command(&["admin", "dataset", "add", "s3://local/top", "/top"]);
                 command(&["admin", "dataset", "load", "/top"]);
             }
+            "spread" => File::open(&path)
+                .and_then(|it| it.sync_all())
+                .expect("it can be synced"),
             "coded" => {
                 create_groups(&cluster, "2+1");
                 convert(&cluster, "top", 2);
@@ -217,9 +227,12 @@ fn large_reads_over_tcp_stay_within_their_budgets() {
 /// All content gets batches and zero copy (protocol SP2).
 #[test]
 fn data_sets_snapshots_and_coded_files_stay_within_their_budgets() {
-    // The shards of a coded file are on three nodes, so each batch needs three requests.
-    let coded = [2.0, 1.3, 0.7, 1.0];
-    for (kind, batch) in [("coded", coded), ("data set", BATCH), ("snapshot", BATCH)] {
+    for (kind, batch) in [
+        ("spread", THREE_NODES),
+        ("coded", THREE_NODES),
+        ("data set", BATCH),
+        ("snapshot", BATCH),
+    ] {
         expect_within(Reader::of_kind(kind, "tcp").costs(1000, 1, MIB).0, LARGE);
         let mut tries = (0..10).map(|_| Reader::of_kind(kind, "shm").costs(1000, 64, 4096));
         let steady = tries.find(|(_, is_steady)| *is_steady);
