@@ -123,7 +123,8 @@ Examples:
   penstock mount /mnt/data --cluster cluster.toml -o ro --foreground
   penstock mount /mnt/data --replace          after an upgrade, while programs use it
 In /etc/fstab (with this binary linked as /sbin/mount.penstock):
-  /etc/penstock/cluster.toml  /mnt/data  penstock  _netdev,nofail  0 0")]
+  /etc/penstock/cluster.toml  /mnt/data  penstock  _netdev,wait=forever  0 0")]
+#[expect(clippy::struct_excessive_bools, reason = "flags of a command")]
 pub(crate) struct MountArgs {
     /// The mount point: an existing, empty directory.
     pub(crate) dir: PathBuf,
@@ -146,6 +147,16 @@ pub(crate) struct MountArgs {
     /// wait for a moment, and notice nothing else. All other options stay as they were.
     #[arg(long)]
     pub(crate) replace: bool,
+    /// Change `ro`, `suid` or `exec` of the mount at DIR, as `mount -o remount` does.
+    #[arg(long, conflicts_with = "replace")]
+    pub(crate) remount: bool,
+    /// Only check the options and the cluster file, as `mount --fake` does.
+    #[arg(long, conflicts_with_all = ["replace", "remount"])]
+    pub(crate) dry_run: bool,
+    /// With --holders: replace a dead mount of a version with another format. DATA LOSS: this gives
+    /// up the data that it has not written.
+    #[arg(long, requires = "holders")]
+    pub(crate) discard_unwritten: bool,
     /// Stay in the foreground. Ctrl-C unmounts.
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -302,14 +313,14 @@ pub(crate) struct DevUpArgs {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Transport {
-    /// Shared memory with servers of the same user on the same machine, RDMA with others if both
+    /// Shared memory with servers on the same machine, RDMA with others if both
     /// sides have a card, or else TCP.
     #[default]
     Auto,
     /// RDMA with all servers that have a card, also on the same machine, TCP with others. Requires
     /// a card.
     Rdma,
-    /// Shared memory with servers of the same user on the same machine, TCP with others.
+    /// Shared memory with servers on the same machine, TCP with others.
     Shm,
     /// TCP with all servers.
     Tcp,

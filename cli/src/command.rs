@@ -62,6 +62,8 @@ pub(crate) enum Command {
     Dev(DevArgs),
     /// Show whether the cluster is healthy, and if not, why.
     Status(StatusArgs),
+    /// Check this machine and its connections, or collect what a bug report needs.
+    Doctor(crate::doctor::DoctorArgs),
     /// Show who causes the load: clients, programs, users, jobs and quota directories.
     Top(TopArgs),
     /// Keep a directory as it is now, compare it with that, and go back to it.

@@ -18,6 +18,7 @@ use std::{
 use anyhow::Context as _;
 use client::{Client, CloneOptions, Filesets};
 use common::env::Env;
+use handover::mount_table;
 use serde_json::json;
 use types::{
     fileset::{Conversion, Destination, FilesetInfo, Policy, Schedule},
@@ -31,7 +32,7 @@ use self::args::{CloneArgs, FilesetArgs, FilesetVerb, SetArgs};
 use crate::{
     admin,
     cluster::{self, ANSWER_LIMIT, Cluster},
-    mount_table, out,
+    out,
 };
 
 pub(crate) use self::{snapshots::run as snapshot, trash::run as trash};

@@ -11,6 +11,7 @@ mod bench;
 mod cluster;
 mod command;
 mod dev;
+mod doctor;
 mod error;
 mod filesets;
 mod invitation;
@@ -19,7 +20,7 @@ mod manual;
 mod mount;
 mod mount_helper;
 mod mount_log;
-mod mount_table;
+
 mod out;
 mod serve;
 mod top;
@@ -61,19 +62,10 @@ fn main() -> ExitCode {
         out::warn(&error::text(&error));
         return ExitCode::from(error::FAILED);
     }
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if matches!(args.command, Command::Bench(_))
-        && let Some(threads) = dev::share_of_processors(2)
-    {
-        // The other half of the processors is for the servers that the benchmark starts.
-        runtime.worker_threads(threads);
-    }
-    let runtime = match runtime.enable_all().build() {
+    let runtime = match common::env::start_runtime(workers_max(&args.command)) {
         Ok(runtime) => runtime,
         Err(error) => {
-            out::warn(&format!(
-                "cannot start: {error}; are there too many processes or threads on this machine?"
-            ));
+            out::warn(&error.to_string());
             return ExitCode::from(error::FAILED);
         }
     };
@@ -91,6 +83,18 @@ fn main() -> ExitCode {
             }
             ExitCode::from(error::exit_code(&error))
         }
+    }
+}
+
+/// The most worker threads that a command has work for (protocol HS8).
+fn workers_max(command: &Command) -> usize {
+    match command {
+        // The other half of the processors is for the servers that the benchmark starts.
+        Command::Bench(_) => dev::share_of_processors(2).unwrap_or(1),
+        Command::Meta(_) | Command::Storage(_) => role::WORKERS_MAX,
+        Command::Mount(args) if args.serve => 16,
+        Command::Mgmtd(_) => 8,
+        _ => 2,
     }
 }
 
@@ -114,6 +118,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Dev(args) => dev::run(&env, args).await,
         Command::Status(args) => admin::status::run(&env, &args).await,
+        Command::Doctor(args) => doctor::run(&env, &args).await,
         Command::Top(args) => top::run(&env, &args).await,
         Command::Admin(args) => admin::run(&env, &args).await,
         Command::Snapshot(args) => filesets::snapshot(&env, &args).await,

@@ -22,17 +22,17 @@ use common::{
     logging::{self, LogFile, LogFormat},
 };
 use fuse::{MountOptions, OptionError};
+use handover::mount_table::{self, MountEntry};
 
 use self::{holder::MountHolder, waiters::Waiter};
 use crate::{
     args::{MountArgs, UmountArgs},
     cluster,
     error::{self, Usage},
-    join, mount_log,
-    mount_table::{self, MountEntry},
-    out, serve,
+    join, mount_log, out, serve,
 };
 
+mod early;
 mod holder;
 mod key;
 mod replace;
@@ -42,13 +42,15 @@ pub(crate) mod waiters;
 
 /// The line that the serving process prints once the file system answers.
 const READY: &str = "ready";
+/// The name under which the holder keeps the devices of the mount.
+const DEVICES: &str = "devices";
 
 /// Mounts.
 pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
     if args.replace {
         return env.blocking(move || replace::replace(&args.dir)).await;
     }
-    let options: MountOptions = match args.options.parse() {
+    let mut options: MountOptions = match args.options.parse() {
         Ok(options) => options,
         Err(help @ OptionError::Help) => {
             out::say(&help.to_string());
@@ -56,7 +58,22 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
         }
         Err(error) => return Err(Usage(format!("-o {}: {error}", args.options)).into()),
     };
+    if args.remount {
+        return env.blocking(move || remount(&args.dir, &options)).await;
+    }
     let cluster = cluster::file_of_mount(&args.cluster)?;
+    if args.dry_run {
+        return cluster::load(&cluster).map(drop);
+    }
+    options.source = cluster.display().to_string();
+    if args.holders.is_some() && options.wait.is_some() {
+        bail!(Usage(String::from(
+            "`-o wait` does not work with --holders; pods wait for their volumes anyway"
+        )));
+    }
+    if !args.serve {
+        crate::doctor::require_for_mount(args.holders.is_some())?;
+    }
     if let Some(invitation) = args.join.as_ref().filter(|_| !args.serve) {
         join::as_client(env, invitation, &cluster).await?;
     }
@@ -89,6 +106,37 @@ pub(crate) async fn mount(env: &Env, args: MountArgs) -> anyhow::Result<()> {
     env.blocking(move || background(&args, &cluster)).await
 }
 
+/// `mount -o remount`.
+fn remount(dir: &Path, wanted: &MountOptions) -> anyhow::Result<()> {
+    let (mounted, shown) = (find(dir)?, dir.display());
+    let mut waiter =
+        Waiter::connect(&mounted).with_context(|| format!("cannot remount {shown}"))?;
+    let present = waiter.options()?;
+    ensure!(
+        present.parse::<MountOptions>()?.can_become(wanted),
+        "a remount changes only ro, suid and exec, and {shown} has the options `{present}`; repeat these, or unmount it and mount again"
+    );
+    fuse::remount(&mounted.point, wanted).with_context(|| format!("cannot remount {shown}"))?;
+    if wanted.read_only == Some(true) {
+        waiters::check(waiter.ask())?;
+    }
+    Ok(())
+}
+
+/// The mount of Penstock at a directory.
+fn find(dir: &Path) -> anyhow::Result<MountEntry> {
+    let shown = dir.display();
+    let point = mount_table::absolute(dir).with_context(|| format!("cannot find {shown}"))?;
+    let mounted = mount_table::mounted_at(&point)?
+        .with_context(|| format!("{shown} is not a mount point"))?;
+    ensure!(
+        mounted.is_penstock(),
+        "{shown} is a mount of {}, not of Penstock; use mount(8) or umount(8)",
+        mounted.kind
+    );
+    Ok(mounted)
+}
+
 fn start_logging(file: Option<&Path>) -> anyhow::Result<()> {
     const FILTER: &str = "info";
     let Some(path) = file else {
@@ -109,10 +157,13 @@ fn background(args: &MountArgs, cluster: &Path) -> anyhow::Result<()> {
         Some((path, file)) => (Some(path), file.descriptor()?.into()),
         None => (None, Stdio::null()),
     };
+    // Until it is mounted, autofs blocks all processes outside of the process group of its daemon.
+    let is_automount = mount_table::mounted_at(&point)?.is_some_and(|it| it.kind == "autofs");
     // Absolute paths, and the root as working directory: a daemon must not keep a directory of the
     // user busy.
     let mut child = Command::new(program)
-        .args(["--new-session", "mount", "--foreground"])
+        .args((!is_automount).then_some("--new-session"))
+        .args(["mount", "--foreground"])
         .arg(&point)
         .args(
             log_path
@@ -154,17 +205,8 @@ fn background(args: &MountArgs, cluster: &Path) -> anyhow::Result<()> {
 
 /// Unmounts.
 pub(crate) async fn umount(env: &Env, args: &UmountArgs) -> anyhow::Result<()> {
-    let point = mount_table::absolute(&args.dir)
-        .with_context(|| format!("cannot find {}", args.dir.display()))?;
-    let mounted = match mount_table::mounted_at(&point)? {
-        None => bail!("{} is not a mount point", args.dir.display()),
-        Some(entry) if !entry.is_penstock() => bail!(
-            "{} is a mount of {}, not of Penstock; use umount(8)",
-            args.dir.display(),
-            entry.kind
-        ),
-        Some(entry) => entry,
-    };
+    let mounted = find(&args.dir)?;
+    let point = mounted.point.clone();
     let UmountArgs { lazy, force, .. } = *args;
     env.blocking(move || {
         if force {

@@ -11,7 +11,8 @@
 
 use std::{ffi::OsString, path::Path};
 
-use crate::mount_table;
+use fuse::{MountOptions, OptionError};
+use handover::mount_table;
 
 /// What a call of this program stands for.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,11 +23,11 @@ pub(crate) enum Call {
     Umount(Vec<OsString>),
 }
 
-/// Options that are only for mount(8), fstab and systemd.
-const IGNORED: [&str; 12] = [
-    "defaults", "auto", "noauto", "user", "nouser", "users", "owner", "group", "nofail", "_netdev",
-    "rw", "relatime",
-];
+/// Options that are only for mount(8) and fstab, that have no effect here, or that mount(8) repeats
+/// from the mount table.
+const IGNORED: &str = "defaults auto noauto user nouser users owner group nofail _netdev comment rw \
+    remount dev relatime norelatime strictatime nostrictatime diratime nodiratime lazytime \
+    nolazytime iversion noiversion nomand silent loud user_id group_id";
 
 /// Rewrites the arguments of a call as a helper. Returns those of any other call unchanged.
 pub(crate) fn rewrite(args: Vec<OsString>) -> Call {
@@ -63,14 +64,16 @@ fn of_umount(args: &[OsString], is_penstock: impl Fn(&Path) -> bool) -> Call {
 
 fn of_mount(args: Vec<OsString>) -> Vec<OsString> {
     let mut positional = Vec::new();
-    let mut options = Vec::new();
+    let (mut options, mut letters) = (vec!["overmount".into()], String::new());
     let mut rest = args.into_iter().skip(1);
     while let Some(arg) = rest.next() {
         match arg.to_str() {
             Some("-o") => options.extend(rest.next()),
             // -t and -N have a value, which mount(8) has used already.
             Some("-t" | "-N") => drop(rest.next()),
-            Some(flags) if flags.starts_with('-') && flags.len() > 1 && is_mount_flags(flags) => {}
+            Some(flags) if flags.starts_with('-') && flags.len() > 1 && is_mount_flags(flags) => {
+                letters.push_str(flags)
+            }
             _ => positional.push(arg),
         }
     }
@@ -84,13 +87,19 @@ fn of_mount(args: Vec<OsString>) -> Vec<OsString> {
     let options = options
         .iter()
         .filter_map(|list| list.to_str())
-        .flat_map(|list| list.split(','))
-        .filter(|option| !option.is_empty() && !is_ignored(option))
-        .collect::<Vec<_>>()
-        .join(",");
-    if !options.is_empty() {
-        rewritten.extend(["-o".into(), options.into()]);
+        .flat_map(|list| list.split(','));
+    if letters.contains('f') {
+        rewritten.push("--dry-run".into());
+    } else if options.clone().any(|it| it == "remount") {
+        rewritten.push("--remount".into());
     }
+    // With -s, which automount(8) passes, unknown options are left out.
+    let is_sloppy = |it: &str| {
+        letters.contains('s')
+            && matches!(it.parse::<MountOptions>(), Err(OptionError::Unknown { .. }))
+    };
+    let options = Vec::from_iter(options.filter(|it| !is_ignored(it) && !is_sloppy(it)));
+    rewritten.extend(["-o".into(), options.join(",").into()]);
     rewritten
 }
 
@@ -99,7 +108,8 @@ fn is_mount_flags(flags: &str) -> bool {
 }
 
 fn is_ignored(option: &str) -> bool {
-    IGNORED.contains(&option) || option.starts_with("x-") || option.starts_with("comment=")
+    let name = option.split_once('=').map_or(option, |it| it.0);
+    IGNORED.split(' ').any(|it| it == name) || name.to_lowercase().starts_with("x-")
 }
 
 #[cfg(test)]
@@ -140,7 +150,7 @@ mod tests {
                 "--cluster",
                 "/etc/c.toml",
                 "-o",
-                "ro"
+                "overmount,ro"
             ]
         );
     }

@@ -37,8 +37,7 @@ pub(crate) fn open(
         let file = file.with_context(|| format!("cannot open the log {}", path.display()))?;
         return Ok(Some((path, file)));
     }
-    let is_root = rustix::process::geteuid().is_root();
-    let Some(dir) = directory(is_root, |name| std::env::var_os(name).map(PathBuf::from)) else {
+    let Some(dir) = own_directory() else {
         out::warn("there is no home directory for a log; name a file with --log-file");
         return Ok(None);
     };
@@ -55,6 +54,17 @@ pub(crate) fn open(
             Ok(None)
         }
     }
+}
+
+/// The directory for the logs of this user.
+pub(crate) fn own_directory() -> Option<PathBuf> {
+    let is_root = rustix::process::geteuid().is_root();
+    let variable = |name: &str| match name {
+        // mount(8) removes the variable for other users than root.
+        "HOME" => std::env::home_dir(),
+        _ => std::env::var_os(name).map(PathBuf::from),
+    };
+    directory(is_root, variable)
 }
 
 /// The directory for logs of a user, with a function that reads environment variables.

@@ -1,18 +1,7 @@
 //! Sizes and durations in arguments.
 
-/// The bytes of a size such as `4MiB`, `2T` or `4096`. `None` if it is not one.
-pub(crate) fn size(text: &str) -> Option<u64> {
-    let (number, unit) = split(text)?;
-    let shift = match unit {
-        "" => 0,
-        "K" | "KiB" => 10,
-        "M" | "MiB" => 20,
-        "G" | "GiB" => 30,
-        "T" | "TiB" => 40,
-        _ => return None,
-    };
-    number.checked_mul(1 << shift)
-}
+pub(crate) use common::text::parse_bytes as size;
+use common::text::split_unit as split;
 
 /// The seconds of a duration such as `90s`, `15min`, `1h` or `1d`. `None` if it is not one.
 pub(crate) fn seconds(text: &str) -> Option<u64> {
@@ -30,11 +19,6 @@ pub(crate) fn seconds(text: &str) -> Option<u64> {
 /// Parses a duration into seconds, with an error message for clap.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     seconds(text).ok_or_else(|| "write a time like 30min, 1h or 1d".to_owned())
-}
-
-fn split(text: &str) -> Option<(u64, &str)> {
-    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    Some((digits.parse().ok()?, &text[digits.len()..]))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 use common::{
     buf::BufPool,
+    config::memory::scaled,
     env::{Env, Instant},
     shutdown::ShutdownSignal,
     worker::{Next, Worker, Workers},
@@ -45,9 +46,6 @@ const RENEW_AGAIN: Duration = Duration::from_secs(2);
 const RENEW_WATCHED: Duration = Duration::from_secs(2);
 /// How long the manager may take to end a session.
 const END_LIMIT: Duration = Duration::from_secs(2);
-/// The buffers of a burst are freed when they were not used for this time, or at most for twice as
-/// long.
-const BUFFERS_AGE: Duration = Duration::from_secs(30);
 
 /// Options of a client.
 #[derive(Clone, Debug)]
@@ -83,7 +81,7 @@ impl Default for ClientOptions {
             description: String::from("client"),
             mount_point: String::new(),
             connect_limit: Duration::from_secs(30),
-            free_buffer_bytes: 32 << 20,
+            free_buffer_bytes: scaled(32 << 20).max(4 << 20),
             transports: Transports::automatic(),
             net: NetConfig::default(),
             storage: StorageOptions::default(),
@@ -232,17 +230,9 @@ fn buffers(env: &Env, options: &ClientOptions, end: &ShutdownSignal) -> Result<B
         let message = "the system refuses memory that other processes can use; is there a limit for the size of files (ulimit -f)?";
         return Err(Status::new(StatusCode::Internal, message));
     }
-    buffers.keep_bursts(BURST_BYTES_MAX.min(16 * free_bytes));
-    let freeing = free_old_buffers(env.clone(), buffers.clone(), end.clone());
-    drop(env.spawn("old-buffers", freeing));
+    buffers.keep_bursts(scaled(BURST_BYTES_MAX).min(16 * free_bytes));
+    buffers.free_old_until(env, end.clone());
     Ok(buffers)
-}
-
-async fn free_old_buffers(env: Env, buffers: BufPool, mut shutdown: ShutdownSignal) {
-    while env.timeout(BUFFERS_AGE, shutdown.wait()).await.is_err() {
-        let buffers = buffers.clone();
-        env.blocking(move || buffers.free_old()).await;
-    }
 }
 
 /// The id of the previous process, or a new one.

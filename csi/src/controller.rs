@@ -10,19 +10,19 @@ use std::{
     time::Duration,
 };
 
-use bpfman_csi::v1::{
-    self as csi,
-    controller_server::{self, ControllerServer},
-    controller_service_capability::{self, rpc},
-    validate_volume_capabilities_response::Confirmed,
-};
 use common::env::Env;
 use tonic::{Request, Response, Status};
 
 use self::{claims::Claims, snapshots::Source};
 use crate::{
-    grpc::{self, Reply, unannounced},
+    grpc::{self, Reply},
     identity,
+    proto::v1::{
+        self as csi,
+        controller_server::{self, ControllerServer},
+        controller_service_capability::{self, rpc},
+        validate_volume_capabilities_response::Confirmed,
+    },
     volume::{self, Capability, KUBERNETES, Parameters, Sizes, Volume, missing},
 };
 
@@ -115,19 +115,15 @@ impl controller_server::Controller for Controller {
             capacity_bytes,
             volume_id,
             content_source: request.volume_content_source,
-            ..Default::default()
         });
         Ok(Response::new(csi::CreateVolumeResponse { volume }))
     }
 
-    async fn delete_volume(
-        &self,
-        request: Request<csi::DeleteVolumeRequest>,
-    ) -> Reply<csi::DeleteVolumeResponse> {
+    async fn delete_volume(&self, request: Request<csi::DeleteVolumeRequest>) -> Reply<csi::Empty> {
         if let Volume::Claim(name) = Volume::parse(&request.get_ref().volume_id)? {
             self.0.remove(&name).await?;
         }
-        Ok(Response::new(csi::DeleteVolumeResponse {}))
+        Ok(Response::new(csi::Empty {}))
     }
 
     async fn controller_expand_volume(
@@ -174,11 +170,10 @@ impl controller_server::Controller for Controller {
             }
             Ok(_) => String::new(),
         };
-        let confirmed = message.is_empty().then(|| Confirmed {
+        let confirmed = message.is_empty().then_some(Confirmed {
             volume_context: request.volume_context,
             volume_capabilities: request.volume_capabilities,
             parameters: request.parameters,
-            ..Default::default()
         });
         Ok(Response::new(csi::ValidateVolumeCapabilitiesResponse {
             confirmed,
@@ -188,7 +183,7 @@ impl controller_server::Controller for Controller {
 
     async fn controller_get_capabilities(
         &self,
-        _: Request<csi::ControllerGetCapabilitiesRequest>,
+        _: Request<csi::Empty>,
     ) -> Reply<csi::ControllerGetCapabilitiesResponse> {
         let all = [
             rpc::Type::CreateDeleteVolume,
@@ -204,34 +199,6 @@ impl controller_server::Controller for Controller {
         Ok(Response::new(csi::ControllerGetCapabilitiesResponse {
             capabilities: capabilities.into(),
         }))
-    }
-
-    async fn controller_publish_volume(
-        &self,
-        _: Request<csi::ControllerPublishVolumeRequest>,
-    ) -> Reply<csi::ControllerPublishVolumeResponse> {
-        unannounced()
-    }
-
-    async fn controller_unpublish_volume(
-        &self,
-        _: Request<csi::ControllerUnpublishVolumeRequest>,
-    ) -> Reply<csi::ControllerUnpublishVolumeResponse> {
-        unannounced()
-    }
-
-    async fn list_volumes(
-        &self,
-        _: Request<csi::ListVolumesRequest>,
-    ) -> Reply<csi::ListVolumesResponse> {
-        unannounced()
-    }
-
-    async fn get_capacity(
-        &self,
-        _: Request<csi::GetCapacityRequest>,
-    ) -> Reply<csi::GetCapacityResponse> {
-        unannounced()
     }
 
     async fn create_snapshot(
@@ -259,31 +226,10 @@ impl controller_server::Controller for Controller {
     async fn delete_snapshot(
         &self,
         request: Request<csi::DeleteSnapshotRequest>,
-    ) -> Reply<csi::DeleteSnapshotResponse> {
+    ) -> Reply<csi::Empty> {
         if let Some(snapshot) = Source::of_snapshot(&request.get_ref().snapshot_id)? {
             self.0.remove_snapshot(&snapshot).await?;
         }
-        Ok(Response::new(csi::DeleteSnapshotResponse {}))
-    }
-
-    async fn list_snapshots(
-        &self,
-        _: Request<csi::ListSnapshotsRequest>,
-    ) -> Reply<csi::ListSnapshotsResponse> {
-        unannounced()
-    }
-
-    async fn controller_get_volume(
-        &self,
-        _: Request<csi::ControllerGetVolumeRequest>,
-    ) -> Reply<csi::ControllerGetVolumeResponse> {
-        unannounced()
-    }
-
-    async fn controller_modify_volume(
-        &self,
-        _: Request<csi::ControllerModifyVolumeRequest>,
-    ) -> Reply<csi::ControllerModifyVolumeResponse> {
-        unannounced()
+        Ok(Response::new(csi::Empty {}))
     }
 }

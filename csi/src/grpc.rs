@@ -12,11 +12,12 @@ use std::{
 
 use anyhow::Context as _;
 use common::{env::Env, shutdown};
-use hyper::{Body, Request, Response, server::conn::Http, service::service_fn};
+use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::UnixListener;
 use tonic::{
     Status,
-    body::BoxBody,
+    body::Body,
     codegen::{BoxFuture, Service},
     server::NamedService,
 };
@@ -32,10 +33,10 @@ pub(crate) type Reply<T> = Result<tonic::Response<T>, Status>;
 /// A service that tonic has generated.
 pub(crate) trait Generated:
     Service<
-        Request<Body>,
-        Response = Response<BoxBody>,
+        Request<Incoming>,
+        Response = Response<Body>,
         Error = Infallible,
-        Future = BoxFuture<Response<BoxBody>, Infallible>,
+        Future = BoxFuture<Response<Body>, Infallible>,
     > + NamedService
     + Clone
     + Send
@@ -45,10 +46,10 @@ pub(crate) trait Generated:
 
 impl<T> Generated for T where
     T: Service<
-            Request<Body>,
-            Response = Response<BoxBody>,
+            Request<Incoming>,
+            Response = Response<Body>,
             Error = Infallible,
-            Future = BoxFuture<Response<BoxBody>, Infallible>,
+            Future = BoxFuture<Response<Body>, Infallible>,
         > + NamedService
         + Clone
         + Send
@@ -62,13 +63,6 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<PathBuf, &'static str> {
         .filter(|path| path.starts_with('/'));
     path.map(PathBuf::from)
         .ok_or("write it like unix:///csi/csi.sock")
-}
-
-/// The answer to a call whose capability the driver does not announce.
-pub(crate) fn unannounced<T>() -> Reply<T> {
-    Err(Status::unimplemented(
-        "this driver does not announce the capability for this call",
-    ))
 }
 
 /// Serves until SIGTERM or Ctrl-C. `other` answers UNIMPLEMENTED to all that is not its own.
@@ -90,18 +84,17 @@ pub(crate) async fn serve<I: Generated>(
             env.sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let (mut identity, mut other) = (identity.clone(), other.clone());
-        let route = service_fn(move |request: Request<Body>| {
+        let (identity, other) = (identity.clone(), other.clone());
+        let route = service_fn(move |request: Request<Incoming>| {
             if request.uri().path().split('/').nth(1) == Some(I::NAME) {
-                identity.call(request)
+                identity.clone().call(request)
             } else {
-                other.call(request)
+                other.clone().call(request)
             }
         });
         drop(env.spawn("grpc", async move {
-            if let Err(error) = Http::new()
-                .http2_only(true)
-                .serve_connection(connection, route)
+            if let Err(error) = http2::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(connection), route)
                 .await
             {
                 tracing::debug!(%error, "a connection has failed");

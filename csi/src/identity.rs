@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use bpfman_csi::v1::{
-    self as csi, identity_server,
-    plugin_capability::{self, service, volume_expansion},
-};
 use common::sync::Mutex;
 use tonic::{Request, Response, Status};
 
-use crate::grpc::Reply;
+use crate::{
+    grpc::Reply,
+    proto::v1::{
+        self as csi, identity_server,
+        plugin_capability::{self, service, volume_expansion},
+    },
+};
 
 /// The longest name of a driver, according to the specification.
 const NAME_BYTES_MAX: usize = 63;
@@ -55,20 +57,16 @@ pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
 
 #[tonic::async_trait]
 impl identity_server::Identity for Identity {
-    async fn get_plugin_info(
-        &self,
-        _: Request<csi::GetPluginInfoRequest>,
-    ) -> Reply<csi::GetPluginInfoResponse> {
+    async fn get_plugin_info(&self, _: Request<csi::Empty>) -> Reply<csi::GetPluginInfoResponse> {
         Ok(Response::new(csi::GetPluginInfoResponse {
             name: self.name.clone(),
             vendor_version: types::release::RELEASE.to_owned(),
-            ..Default::default()
         }))
     }
 
     async fn get_plugin_capabilities(
         &self,
-        _: Request<csi::GetPluginCapabilitiesRequest>,
+        _: Request<csi::Empty>,
     ) -> Reply<csi::GetPluginCapabilitiesResponse> {
         let all = [
             plugin_capability::Type::Service(plugin_capability::Service {
@@ -86,7 +84,7 @@ impl identity_server::Identity for Identity {
         }))
     }
 
-    async fn probe(&self, _: Request<csi::ProbeRequest>) -> Reply<csi::ProbeResponse> {
+    async fn probe(&self, _: Request<csi::Empty>) -> Reply<csi::ProbeResponse> {
         let reason = self
             .health
             .check()

@@ -1,20 +1,17 @@
 //! The program `penstock-csi`: the driver for Kubernetes (protocol KU1 to KU25), after the
-//! Container Storage Interface 1.8.
+//! Container Storage Interface.
 //!
 //! `controller` makes a directory for each claim, `node` binds it into pods, and `setup` prepares a
 //! cluster that the chart has started.
 //!
 //! Invariant: the driver keeps no state of a volume. Each call can be repeated, also by another
 //! process.
-#![expect(
-    clippy::result_large_err,
-    reason = "tonic prescribes the type of errors"
-)]
 
 mod controller;
 mod grpc;
 mod identity;
 mod node;
+mod proto;
 mod setup;
 mod volume;
 
@@ -75,11 +72,7 @@ fn run(command: Command) -> anyhow::Result<()> {
     logging::init("info", LogFormat::Text).context("PENSTOCK_LOG is not a log filter")?;
     descriptors::raise_limit();
     // Little work runs on these threads, and a node may have hundreds of processors.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build();
-    let runtime = runtime.context("cannot start threads")?;
+    let runtime = common::env::start_runtime(2)?;
     let ended = runtime.block_on(async {
         let env = Env::real();
         match command {

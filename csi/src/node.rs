@@ -8,6 +8,7 @@
 mod bind;
 mod group;
 mod holding;
+mod registration;
 mod source;
 mod stats;
 
@@ -18,19 +19,19 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bpfman_csi::v1::{
-    self as csi,
-    node_server::{self, NodeServer},
-    node_service_capability::{self, rpc},
-};
 use common::{env::Env, private, sync::Mutex};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use self::{bind::Bound, holding::Holding, source::Source, stats::Stats};
 use crate::{
-    grpc::{self, CALL_LIMIT, Reply, unannounced},
+    grpc::{self, CALL_LIMIT, Reply},
     identity::{self, Health},
+    proto::v1::{
+        self as csi,
+        node_server::{self, NodeServer},
+        node_service_capability::{self, rpc},
+    },
     volume::{Capability, KUBERNETES, Volume, missing},
 };
 
@@ -46,12 +47,13 @@ pub(crate) struct NodeArgs {
     /// --foreground --holders DIR/holders`, and has DIR/rings at /run/penstock.
     #[arg(long, value_name = "DIR")]
     directory: PathBuf,
-    /// Give pods the socket for rings also before Linux 6.16. WARNING: root in such a pod can then
-    /// block the mount of all pods.
-    #[arg(long)]
-    rings_on_old_kernels: bool,
-    /// End the mount if no process has served it for so long. Programs then get errors, and data
-    /// that they have not synced can be lost.
+
+    /// Register with the kubelet in this directory, its `plugins_registry`. The endpoint must have
+    /// the same path for the kubelet.
+    #[arg(long, value_name = "DIR")]
+    registry: Option<PathBuf>,
+    /// End the mount if pods use it and no process has served it for so long. Programs then get
+    /// errors, and data that they have not synced can be lost.
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
     give_up_after: u32,
 }
@@ -90,11 +92,21 @@ pub(crate) async fn run(
         args,
     });
     let services = (
-        identity::service(name, node.clone()),
+        identity::service(name.clone(), node.clone()),
         NodeServer::from_arc(node.clone()),
     );
+    let registered = async {
+        match &node.args.registry {
+            Some(registry) => registration::serve(env, registry, name, endpoint).await,
+            None => Ok(()),
+        }
+    };
+    let both = futures::future::try_join(
+        grpc::serve(env, endpoint, services.0, services.1),
+        registered,
+    );
     let served = tokio::select! {
-        served = grpc::serve(env, endpoint, services.0, services.1) => served,
+        served = both => served.map(drop),
         error = node.holding.watch(Duration::from_secs(node.args.give_up_after.into())) => return Err(error),
     };
     node.holding.leave().await;
@@ -147,6 +159,10 @@ impl Node {
     ) -> Result<(), Status> {
         let publishing = self.holding.begin_publishing()?;
         let directory = self.args.directory.clone();
+        let exclusive = match &source {
+            Source::Volume(it) if capability.is_exclusive => Some(Path::new("/").join(it.path())),
+            _ => None,
+        };
         let detached = Arc::new(
             self.on_mount(move || source.detach(&directory, capability))
                 .await?,
@@ -154,7 +170,7 @@ impl Node {
         let (mount, at) = (detached.clone(), target.clone());
         let bound = self.on_target(move || {
             let _held = publishing;
-            bind::attach(&mount, &at)
+            bind::attach(&mount, &at, exclusive.as_deref())
         });
         match bound.await? {
             Bound::Now => Ok(()),
@@ -178,7 +194,7 @@ impl node_server::Node for Node {
     async fn node_publish_volume(
         &self,
         request: Request<csi::NodePublishVolumeRequest>,
-    ) -> Reply<csi::NodePublishVolumeResponse> {
+    ) -> Reply<csi::Empty> {
         let request = request.into_inner();
         let (volume, target) = (
             Volume::parse(&request.volume_id)?,
@@ -200,7 +216,7 @@ impl node_server::Node for Node {
             .get(&format!("{KUBERNETES}ephemeral"))
             .is_some_and(|it| it == "true")
         {
-            Source::rings(source::is_safe_for_rings() || self.args.rings_on_old_kernels)?
+            Source::Rings
         } else {
             Source::Volume(volume)
         };
@@ -214,13 +230,13 @@ impl node_server::Node for Node {
             target = request.target_path,
             "published"
         );
-        Ok(Response::new(csi::NodePublishVolumeResponse {}))
+        Ok(Response::new(csi::Empty {}))
     }
 
     async fn node_unpublish_volume(
         &self,
         request: Request<csi::NodeUnpublishVolumeRequest>,
-    ) -> Reply<csi::NodeUnpublishVolumeResponse> {
+    ) -> Reply<csi::Empty> {
         let request = request.into_inner();
         if request.volume_id.is_empty() {
             return Err(missing("volume_id"));
@@ -232,7 +248,7 @@ impl node_server::Node for Node {
             target = request.target_path,
             "unpublished"
         );
-        Ok(Response::new(csi::NodeUnpublishVolumeResponse {}))
+        Ok(Response::new(csi::Empty {}))
     }
 
     async fn node_get_volume_stats(
@@ -256,7 +272,7 @@ impl node_server::Node for Node {
 
     async fn node_get_capabilities(
         &self,
-        _: Request<csi::NodeGetCapabilitiesRequest>,
+        _: Request<csi::Empty>,
     ) -> Reply<csi::NodeGetCapabilitiesResponse> {
         let all = [
             rpc::Type::GetVolumeStats,
@@ -273,34 +289,9 @@ impl node_server::Node for Node {
         }))
     }
 
-    async fn node_get_info(
-        &self,
-        _: Request<csi::NodeGetInfoRequest>,
-    ) -> Reply<csi::NodeGetInfoResponse> {
+    async fn node_get_info(&self, _: Request<csi::Empty>) -> Reply<csi::NodeGetInfoResponse> {
         Ok(Response::new(csi::NodeGetInfoResponse {
             node_id: self.args.node_id.clone(),
-            ..Default::default()
         }))
-    }
-
-    async fn node_stage_volume(
-        &self,
-        _: Request<csi::NodeStageVolumeRequest>,
-    ) -> Reply<csi::NodeStageVolumeResponse> {
-        unannounced()
-    }
-
-    async fn node_unstage_volume(
-        &self,
-        _: Request<csi::NodeUnstageVolumeRequest>,
-    ) -> Reply<csi::NodeUnstageVolumeResponse> {
-        unannounced()
-    }
-
-    async fn node_expand_volume(
-        &self,
-        _: Request<csi::NodeExpandVolumeRequest>,
-    ) -> Reply<csi::NodeExpandVolumeResponse> {
-        unannounced()
     }
 }

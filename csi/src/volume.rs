@@ -3,14 +3,15 @@
 
 use std::collections::HashMap;
 
-use bpfman_csi::v1::{
-    CapacityRange, VolumeCapability,
-    volume_capability::{AccessType, access_mode::Mode},
-};
 use rustix::mount::MountAttrFlags;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 use types::{dentry::NAME_LENGTH_MAX, rpc::meta::TreeLimits};
+
+use crate::proto::v1::{
+    CapacityRange, VolumeCapability,
+    volume_capability::{AccessType, access_mode::Mode},
+};
 
 /// The directory of the claims, below the top of the tree.
 pub(crate) const CLAIMS: &str = "claims";
@@ -266,6 +267,8 @@ pub(crate) struct Capability {
     pub(crate) flags: MountAttrFlags,
     /// The `fsGroup` of the pod.
     pub(crate) group: Option<u32>,
+    /// Only one pod may use the volume (`ReadWriteOncePod`).
+    pub(crate) is_exclusive: bool,
 }
 
 impl Capability {
@@ -324,7 +327,13 @@ impl Capability {
                 ));
             }
         };
-        Ok(Self { flags, group })
+        Ok(Self {
+            flags,
+            group,
+            is_exclusive: given
+                .access_mode
+                .is_some_and(|it| it.mode() == Mode::SingleNodeSingleWriter),
+        })
     }
 
     pub(crate) fn is_read_only(self) -> bool {

@@ -32,7 +32,7 @@ use common::{
 };
 use discovery::OPERATION_LIMIT;
 use files::{BegunOperation, FileSystem, HandleId, Needs, Tenant, WriteOptions};
-use fuse_session::{Effect, Entry, Header, Limits, Message, Offer, Operation, Reply, Request};
+use fuse_session::{Effect, Entry, Header, Message, Operation, Reply, Request};
 use futures::future::select;
 use tokio::{runtime::Handle, sync::Notify};
 use types::{
@@ -52,10 +52,13 @@ use crate::{
     groups::GroupCache,
     kernel::{cache::PendingWrite, length::Caller},
     metrics,
-    options::{Checker, LockScope, MountOptions},
+    options::{Checker, MountOptions},
 };
 
-pub(crate) use self::capabilities::{REQUEST_BYTES, checker, unknown};
+pub(crate) use self::{
+    capabilities::{REQUEST_BYTES, checker, negotiate, unknown},
+    interrupts::find_fatal_signal,
+};
 
 /// What a reply with attributes answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,8 +164,7 @@ pub(crate) struct Adapter {
     checks: PassedChecks,
     small_reads: small_reads::SmallReads,
     deferred: Arc<DeferredErrors>,
-    background_max: u16,
-    locks: LockScope,
+
     departures: Arc<Departures>,
     /// Notified by each request.
     requested: Notify,
@@ -179,8 +181,7 @@ impl Adapter {
             groups: GroupCache::default(),
             checks: PassedChecks::default(),
             small_reads: small_reads::SmallReads::new(options.requests_max),
-            background_max: options.background_max,
-            locks: options.locks,
+
             departures: Arc::default(),
             requested: Notify::new(),
         })
@@ -241,17 +242,19 @@ impl Adapter {
         drop(self.core.env().spawn("postponed", task));
     }
 
-    /// Decides what the kernel may do by itself.
-    pub(crate) fn negotiate(&self, offer: Offer) -> Limits {
-        capabilities::negotiate(offer, self.background_max, self.locks, self.core.checker)
-    }
-
     fn identity(&self, header: Header) -> Identity {
         let (uid, gid, thread) = (header.uid, header.gid, header.thread);
         let mut identity = self.groups.identity(self.core.env(), uid, gid, thread);
         if self.core.checker == Checker::Mount && identity.has_unknown_groups() {
             // The kernel has not checked them.
             identity.groups = Groups::default();
+        }
+        if self.core.checker == Checker::Kernel
+            && uid != 0
+            && let Groups::Known(groups) = &mut identity.groups
+            && let Some(privileges) = crate::groups::privileges(thread)
+        {
+            identity.groups = Groups::Privileged(std::mem::take(groups), Box::new(privileges));
         }
         identity
     }

@@ -99,7 +99,9 @@ impl Core {
         let cache = Arc::new(KernelCache::new(&client.env, &known, &client.handover, top));
         let files = FileSystem::below(cache.clone(), known, client, options.requests_max);
         files.set_time_limit(options.soft.unwrap_or(NO_LIMIT));
-        files.limit_read_ahead((options.prefetch_mib as usize) << 20);
+        if let Some(mib) = options.prefetch_mib {
+            files.limit_read_ahead((mib as usize) << 20);
+        }
         if options.close == CloseWait::Always || options.is_synchronous {
             files.sync_on_close();
         }

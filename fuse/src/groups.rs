@@ -12,7 +12,11 @@ use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
-use types::user::{Groups, Identity};
+use rustix::{process::Pid, thread::capabilities};
+use types::{
+    id_set::IdSet,
+    user::{Groups, Identity, Privileges},
+};
 
 use crate::kernel::threads;
 
@@ -63,6 +67,34 @@ impl GroupCache {
         cached.insert(process, (now, groups.clone()));
         groups
     }
+}
+
+/// The capabilities of a thread that concern files, if it has any. They are not cached, because a
+/// process uses them as soon as it has entered a user namespace.
+pub(crate) fn privileges(thread: u32) -> Option<Privileges> {
+    let sets = capabilities(Some(Pid::from_raw(thread.try_into().ok()?)?)).ok()?;
+    let bits = u8::try_from(sets.effective.bits() & 0b1_1111)
+        .ok()
+        .filter(|it| *it != 0)?;
+    Some(Privileges {
+        bits,
+        users: mapped(thread, "uid_map")?,
+        groups: mapped(thread, "gid_map")?,
+    })
+}
+
+/// The ids that exist in the user namespace of a thread (user_namespaces(7)).
+fn mapped(thread: u32, file: &str) -> Option<IdSet> {
+    let map = std::fs::read_to_string(format!("/proc/{thread}/{file}")).ok()?;
+    let range = |line: &str| {
+        let mut numbers = line
+            .split_ascii_whitespace()
+            .skip(1)
+            .flat_map(str::parse::<u32>);
+        let first = numbers.next()?;
+        Some(first..=first.checked_add(numbers.next()?.checked_sub(1)?)?)
+    };
+    map.lines().map(range).collect()
 }
 
 /// The numbers of the line `Groups:`. `None` when the status is that of another process or user:

@@ -12,6 +12,7 @@
 mod adapter;
 mod attr;
 mod core;
+mod early_mount;
 mod errno;
 mod file_flags;
 mod flags;
@@ -29,7 +30,8 @@ mod unmount;
 pub use files::Unwritten;
 
 pub use crate::{
-    mount::Mount,
+    early_mount::EarlyMount,
+    mount::{Mount, remount},
     mount_error::MountError,
     options::{Checker, LockScope, MountOptions, OptionError},
     unmount::{unmount, unmount_by_force, unmount_lazy},

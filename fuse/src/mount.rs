@@ -9,10 +9,7 @@ use std::{
     io,
     os::fd::{BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -23,15 +20,15 @@ use common::{
     sync::Mutex,
 };
 use files::Unwritten;
-use fuse_session::{Offer, Session, Unanswered};
+use fuse_session::{Handler, Session, Unanswered};
 use futures::future::BoxFuture;
-use handover::Kind;
+use handover::{Handover, Kind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use types::grant::Grant;
 
 use crate::{
-    adapter::{Adapter, REQUEST_BYTES, checker, unknown},
+    adapter::{Adapter, REQUEST_BYTES, checker, negotiate, unknown},
     core::Core,
     kernel::cache::Kernel,
     mount_error::MountError,
@@ -63,6 +60,102 @@ struct MountRecord {
 /// Each thread has a descriptor, and all of them are sent to the holder together.
 const THREADS_MAX: usize = 200;
 
+/// A file system that the kernel has mounted, and that no thread serves yet.
+#[derive(Debug)]
+pub(crate) struct Attached {
+    pub(crate) session: Arc<Session>,
+    pub(crate) point: PathBuf,
+    pub(crate) device: Option<String>,
+}
+
+impl Attached {
+    pub(crate) async fn new(
+        env: &Env,
+        handover: &Handover,
+        point: &Path,
+        options: &MountOptions,
+        grant: Option<&Grant>,
+    ) -> Result<Self, MountError> {
+        let given = point.to_owned();
+        let dead = env.blocking(move || mount_point::remove_dead(&given));
+        // After this time, the mount has a process that hangs.
+        if let Ok(removed) = env.timeout(DEAD_LIMIT, dead).await {
+            removed?;
+        }
+        let (how, checker) = (session_options(options, grant), options.checker(grant));
+        let (given, options, handover) = (point.to_owned(), options.clone(), handover.clone());
+        let mount = move || {
+            let point = mount_point::check(&given, options.may_overmount)?;
+            let mut capabilities = 0;
+            let mounted = Session::mount(&point, &how, threads(&options), &handover, |offer| {
+                let limits = negotiate(offer, options.background_max, options.locks, checker);
+                capabilities = limits.capabilities & offer.capabilities;
+                limits
+            });
+            let session = Arc::new(mounted.map_err(|source| refused(&point, source))?);
+            let device = mount_point::device_at(&point)
+                .inspect(|it| set_readahead(it, options.readahead_kib));
+            let kept = MountRecord {
+                device: device.clone().unwrap_or_default(),
+                request_bytes: REQUEST_BYTES,
+                capabilities,
+            };
+            handover.keep(Kind::Mount, &kept).leave();
+            Ok(Self {
+                session,
+                point,
+                device,
+            })
+        };
+        env.blocking(mount).await
+    }
+
+    /// That of the previous process, and the capabilities that it has negotiated.
+    pub(crate) fn resume(
+        handover: &Handover,
+        point: &Path,
+        devices: Vec<OwnedFd>,
+    ) -> Result<(Self, u64), MountError> {
+        let kept = handover.found::<MountRecord>(Kind::Mount).pop();
+        let kept = kept.ok_or(MountError::NotKept)?;
+        let MountRecord {
+            device,
+            request_bytes,
+            capabilities,
+        } = kept.content;
+        let unknown = unknown(capabilities);
+        if unknown != 0 {
+            return Err(MountError::OtherFeatures { unknown });
+        }
+        kept.kept.leave();
+        let session = Arc::new(Session::resume(devices, request_bytes, handover));
+        Ok((
+            Self {
+                session,
+                point: point.to_owned(),
+                device: Some(device),
+            },
+            capabilities,
+        ))
+    }
+
+    /// Unmounts if the threads could not be started.
+    pub(crate) fn or_unmount(&self, started: io::Result<Ended>) -> Result<Ended, MountError> {
+        started.or_else(|source| {
+            unmount_lazy(&self.point)?;
+            Err(MountError::Threads { source })
+        })
+    }
+}
+
+/// Changes `ro`, `suid` and `exec` of the mount at `point`.
+///
+/// # Errors
+/// When the system refuses, for example `ro` while a file is open for writing.
+pub fn remount(point: &Path, options: &MountOptions) -> io::Result<()> {
+    session_options(options, None).remount(point)
+}
+
 /// A mounted file system.
 #[derive(Debug)]
 pub struct Mount {
@@ -93,58 +186,19 @@ impl Mount {
         options: MountOptions,
     ) -> BoxFuture<'a, Result<Self, MountError>> {
         Box::pin(async move {
-            let env = client.env.clone();
-            let given = point.to_owned();
-            let dead = env.blocking(move || mount_point::remove_dead(&given));
-            // After this time, the mount has a process that hangs.
-            if let Ok(removed) = env.timeout(DEAD_LIMIT, dead).await {
-                removed?;
-            }
-            let given = point.to_owned();
-            let point = env.blocking(move || mount_point::check(&given)).await?;
-            let handover = client.handover.clone();
-            let memory = handover.clone();
-            let grant = client.meta.granted().grant();
+            let (env, grant) = (client.env.clone(), client.meta.granted().grant());
+            let attached =
+                Attached::new(&env, &client.handover, point, &options, grant.as_deref()).await?;
             let checker = options.checker(grant.as_deref());
-            let core = Arc::new(Core::new(client, &point, &options, checker));
+            let core = Arc::new(Core::new(client, &attached.point, &options, checker));
             let adapter = Adapter::new(core.clone(), &options);
-            let threads = threads(&options);
-            let (at, negotiator) = (point.clone(), adapter.clone());
-            let how = session_options(&options, grant.as_deref());
-            let capabilities = Arc::new(AtomicU64::new(0));
-            let agreed = capabilities.clone();
-            let mounted = env.blocking(move || {
-                let negotiate = |offer: Offer| {
-                    let limits = negotiator.negotiate(offer);
-                    let both = limits.capabilities & offer.capabilities;
-                    agreed.store(both, Ordering::Relaxed);
-                    limits
-                };
-                Session::mount(&at, &how, threads, &memory, negotiate)
-            });
-            let session = mounted.await.map_err(|source| refused(&point, source))?;
-            let session = Arc::new(session);
-            connect(&core, &session, &options);
-            let ended = match serve(&env, &session, &adapter) {
-                Ok(ended) => ended,
-                Err(source) => {
-                    env.blocking(move || unmount_lazy(&point)).await?;
-                    return Err(MountError::Threads { source });
-                }
-            };
-            let (at, readahead_kib) = (point.clone(), options.readahead_kib);
-            let device = env.blocking(move || {
-                let device = mount_point::device_at(&at)?;
-                set_readahead(&device, readahead_kib);
-                Some(device)
-            });
-            let device = device.await;
-            let kept = MountRecord {
-                device: device.clone().unwrap_or_default(),
-                request_bytes: REQUEST_BYTES,
-                capabilities: capabilities.load(Ordering::Relaxed),
-            };
-            handover.keep(Kind::Mount, &kept).leave();
+            connect(&core, &attached.session, &options);
+            let ended = attached.or_unmount(serve(&env, &attached.session, &adapter))?;
+            let Attached {
+                session,
+                point,
+                device,
+            } = attached;
             Ok(Self::started(core, session, point, device, ended))
         })
     }
@@ -163,22 +217,23 @@ impl Mount {
     ) -> BoxFuture<'a, Result<Self, MountError>> {
         Box::pin(async move {
             let (env, handover) = (client.env.clone(), client.handover.clone());
-            let kept = handover.found::<MountRecord>(Kind::Mount).pop();
-            let kept = kept.ok_or(MountError::NotKept)?;
-            let MountRecord {
-                device,
-                request_bytes,
+            let (
+                Attached {
+                    session, device, ..
+                },
                 capabilities,
-            } = kept.content;
-            let unknown = unknown(capabilities);
-            if unknown != 0 {
-                return Err(MountError::OtherFeatures { unknown });
+            ) = Attached::resume(&handover, point, devices)?;
+            if options.checker(client.meta.granted().grant().as_deref()) == Checker::Mount
+                && checker(capabilities) == Checker::Kernel
+            {
+                tracing::warn!(
+                    "the kernel refuses what the grant allows to replaced users; mount with `nodefault_permissions`"
+                );
             }
-            kept.kept.leave();
             // As the kernel was told, also if the grant has changed since.
             let core = Arc::new(Core::new(client, point, &options, checker(capabilities)));
             let adapter = Adapter::new(core.clone(), &options);
-            let session = Arc::new(Session::resume(devices, request_bytes, &handover));
+
             let asked = session.clone();
             let unanswered = env.blocking(move || asked.unanswered()).await;
             let repeated = unanswered.iter().map(Unanswered::number).collect();
@@ -198,7 +253,7 @@ impl Mount {
                 core,
                 session,
                 point.to_owned(),
-                Some(device),
+                device,
                 ended,
             ))
         })
@@ -351,7 +406,7 @@ impl Mount {
 }
 
 /// Gets the result of the last thread.
-type Ended = watch::Receiver<Option<Result<(), String>>>;
+pub(crate) type Ended = watch::Receiver<Option<Result<(), String>>>;
 
 /// Lets the mount send notifications to the kernel.
 fn connect(core: &Core, session: &Session, options: &MountOptions) {
@@ -363,7 +418,11 @@ fn connect(core: &Core, session: &Session, options: &MountOptions) {
 }
 
 /// Starts the threads that serve the kernel's requests.
-fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Result<Ended> {
+pub(crate) fn start_threads(
+    env: &Env,
+    session: &Arc<Session>,
+    adapter: &Arc<impl Handler + Send + Sync + 'static>,
+) -> io::Result<Ended> {
     let (end, ended) = watch::channel(None);
     let threads = session.threads();
     let ending = Arc::new(Mutex::new((threads, Ok(()), end)));
@@ -382,6 +441,12 @@ fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Resul
             }
         })?;
     }
+    Ok(ended)
+}
+
+/// Starts the threads, and the task that watches the programs that wait.
+fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Result<Ended> {
+    let ended = start_threads(env, session, adapter)?;
     let (session, adapter, mut end) = (session.clone(), adapter.clone(), ended.clone());
     drop(env.spawn("waiters", async move {
         tokio::select! {
@@ -398,7 +463,7 @@ fn serve(env: &Env, session: &Arc<Session>, adapter: &Arc<Adapter>) -> io::Resul
 
 /// Releases the directory of this mount, lazily when files are open. Does nothing if it was
 /// released already, even if something else is mounted there now.
-fn release_point(point: &Path, device: Option<&str>) -> Result<(), MountError> {
+pub(crate) fn release_point(point: &Path, device: Option<&str>) -> Result<(), MountError> {
     if mount_point::device_at(point).as_deref() != device {
         return Ok(());
     }
@@ -422,6 +487,7 @@ fn threads(options: &MountOptions) -> usize {
 fn session_options(options: &MountOptions, grant: Option<&Grant>) -> fuse_session::MountOptions {
     fuse_session::MountOptions {
         name: mount_point::NAME.to_owned(),
+        source: options.source.clone(),
         is_read_only: options.is_read_only(grant),
         checks_permissions: options.checker(grant) == Checker::Mount,
         is_synchronous: options.is_synchronous,
@@ -459,6 +525,7 @@ mod tests {
         let options: MountOptions = "ro,noexec,noallow_other,threads=3".parse().unwrap();
         let expected = fuse_session::MountOptions {
             name: String::from("penstock"),
+            source: String::from("penstock"),
             is_read_only: true,
             ..fuse_session::MountOptions::default()
         };

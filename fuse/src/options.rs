@@ -2,6 +2,7 @@
 
 use std::{fmt::Write as _, str::FromStr, time::Duration};
 
+use common::{config::memory::BUDGET_MIN, text::parse_bytes};
 use types::grant::Grant;
 
 /// How to mount.
@@ -39,7 +40,7 @@ pub struct MountOptions {
     /// How far the kernel reads ahead of a sequential reader.
     pub readahead_kib: u32,
     /// The most memory for data that the mount reads ahead of the kernel; 0 reads nothing ahead.
-    pub prefetch_mib: u32,
+    pub prefetch_mib: Option<u32>,
     /// For how many microseconds rings look for work before they sleep; -1 chooses by the number of
     /// processors.
     pub poll_us: i32,
@@ -47,6 +48,14 @@ pub struct MountOptions {
     pub ring_threads: u32,
     /// After this time, an operation fails with EIO. `None`: it waits through any outage.
     pub soft: Option<Duration>,
+    /// Mounts also if the cluster does not answer yet. Operations wait for it for this long.
+    pub wait: Option<Duration>,
+    /// The bytes for all buffers and caches.
+    pub memory: Option<u64>,
+    /// Another file system may be mounted at the directory already.
+    pub may_overmount: bool,
+    /// The source in the mount table. mount(8) and systemd compare it with that of fstab.
+    pub source: String,
 }
 
 /// What checks the permissions of programs before the metadata server does (protocol F5).
@@ -94,11 +103,15 @@ impl Default for MountOptions {
             threads: 0,
             background_max: 128,
             requests_max: 512,
-            readahead_kib: 512,
-            prefetch_mib: 128,
+            readahead_kib: 1024,
+            prefetch_mib: None,
             poll_us: -1,
             ring_threads: 0,
             soft: None,
+            wait: None,
+            memory: None,
+            may_overmount: false,
+            source: String::from("penstock"),
         }
     }
 }
@@ -130,7 +143,7 @@ pub enum OptionError {
 }
 
 /// Every option: name, what it takes after `=`, what it does.
-const OPTIONS: [(&str, Option<&str>, &str); 30] = [
+const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     ("ro", None, "read-only (default with a read-only key)"),
     ("rw", None, "files can be changed, if the key allows it"),
     (
@@ -209,6 +222,21 @@ const OPTIONS: [(&str, Option<&str>, &str); 30] = [
         "an operation fails with EIO after this time; a write that has failed may have run",
     ),
     (
+        "wait",
+        Some("seconds or `forever`"),
+        "mount also before the cluster answers; operations wait for this long, and then fail until it does",
+    ),
+    (
+        "memory",
+        Some("a size of 128M or more"),
+        "memory for all buffers and caches (half of the cgroup's limit; more than 3G is not used)",
+    ),
+    (
+        "overmount",
+        None,
+        "mount also on top of another file system (default with mount(8))",
+    ),
+    (
         "cache",
         Some("0 or 1"),
         "0: the mount has no leases, and asks the metadata server for each name and attribute (1)",
@@ -231,7 +259,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 30] = [
     (
         "readahead",
         Some("KiB"),
-        "how far the kernel reads ahead, also around a page fault (512)",
+        "how far the kernel reads ahead, also around a page fault (1024)",
     ),
     (
         "prefetch",
@@ -272,6 +300,27 @@ impl FromStr for MountOptions {
 }
 
 impl MountOptions {
+    /// Whether `mount -o remount` can change these options to the `wanted` ones.
+    pub fn can_become(&self, wanted: &Self) -> bool {
+        let Self {
+            read_only,
+            suid,
+            exec,
+            wait,
+            may_overmount,
+            ..
+        } = *wanted;
+        *wanted
+            == Self {
+                read_only,
+                suid,
+                exec,
+                wait,
+                may_overmount,
+                ..self.clone()
+            }
+    }
+
     /// Whether other users may use the mount.
     pub(crate) fn allows_others(&self) -> bool {
         let by_default = || rustix::process::geteuid().is_root();
@@ -314,9 +363,17 @@ impl MountOptions {
             self.set_flag(name);
             return Ok(());
         };
-        let number: Option<u32> = value.and_then(|value| value.parse().ok());
-        let number = number.ok_or_else(|| refused(takes))?;
-        self.set_number(name, number).ok_or_else(|| refused(takes))
+        self.set_value(name, value.unwrap_or_default())
+            .ok_or_else(|| refused(takes))
+    }
+
+    fn set_value(&mut self, name: &str, value: &str) -> Option<()> {
+        match (name, value) {
+            ("wait", "forever") => self.wait = Some(Duration::MAX),
+            ("memory", _) => self.memory = Some(parse_bytes(value).filter(|it| *it >= BUDGET_MIN)?),
+            _ => self.set_number(name, value.parse().ok()?)?,
+        }
+        Some(())
     }
 
     fn set_flag(&mut self, name: &str) {
@@ -336,6 +393,7 @@ impl MountOptions {
             "sync_on_close" => self.close = CloseWait::Always,
             "sync" => self.is_synchronous = true,
             "dirsync" => self.is_dirsync = true,
+            "overmount" => self.may_overmount = true,
             "hard" => self.soft = None,
             "async" => self.is_synchronous = false,
             _ => {}
@@ -357,7 +415,8 @@ impl MountOptions {
                         .then(|| Duration::from_secs(number.into()))?,
                 )
             }
-            "prefetch" => self.prefetch_mib = number,
+            "prefetch" => self.prefetch_mib = Some(number),
+            "wait" => self.wait = Some(Duration::from_secs(number.into())),
             "ring_threads" => self.ring_threads = number,
             "poll_us" => self.poll_us = i32::try_from(number).ok()?,
             _ => {}
@@ -415,7 +474,7 @@ mod tests {
                 cache: false,
                 threads: 3,
                 background_max: 7,
-                prefetch_mib: 0,
+                prefetch_mib: Some(0),
                 ..MountOptions::default()
             }
         );

@@ -39,6 +39,9 @@ pub struct MoverConfig {
     pub memory_bytes: u64,
     /// A file of an uploaded directory is finished when it was not changed for this many seconds.
     pub upload_after_s: u64,
+    /// A file that is still being appended to is uploaded at this interval, which grows by as much
+    /// with each 16 MiB of the file. 0: never.
+    pub upload_logs_s: u64,
     /// Further names of files that appear in a bucket only after all older files below their
     /// directory, as `latest*` and `_SUCCESS` do; one `*` stands for any text.
     pub upload_markers: Vec<String>,
@@ -123,6 +126,7 @@ impl Default for MoverConfig {
             data: PathBuf::new(),
             memory_bytes: 1 << 30,
             upload_after_s: 10,
+            upload_logs_s: 60,
             upload_markers: Vec::new(),
             evict_after_s: 900,
             buckets: BTreeMap::new(),

@@ -59,8 +59,12 @@ impl Role for MoverConfig {
     const DESCRIPTION: &'static str = "the mover";
     const FORMAT: u32 = 2;
     const LIVE_KEYS: &'static [&'static str] = &[];
-    const START_KEYS: &'static [&'static str] =
-        &["memory_bytes", "upload_after_s", "evict_after_s"];
+    const START_KEYS: &'static [&'static str] = &[
+        "memory_bytes",
+        "upload_after_s",
+        "upload_logs_s",
+        "evict_after_s",
+    ];
     type Error = ServeError;
 
     fn logging(&self) -> (&str, LogFormat) {
@@ -224,6 +228,7 @@ async fn start(
         files,
         memory,
         after_s: config.upload_after_s,
+        logs_s: config.upload_logs_s,
         markers: config.upload_markers.clone(),
     };
     starting.start(UploadWorker {
@@ -231,9 +236,8 @@ async fn start(
         jobs: Jobs::default(),
         states: BTreeMap::new(),
     });
-    let tools = DataSets { lists, uses };
     starting.start(DataSetWorker {
-        tools,
+        tools: DataSets { lists, uses },
         jobs: Jobs::default(),
     });
     Ok(starting)

@@ -8,6 +8,7 @@
 //! `round` follows it, `send` uploads one file, and `removals` removes the objects of removed
 //! files.
 
+mod logs;
 mod plan;
 mod removals;
 mod round;
@@ -58,6 +59,8 @@ pub(crate) struct Uploads {
     pub(crate) memory: Arc<Memory>,
     /// A file is finished when it was not changed for this many seconds.
     pub(crate) after_s: u64,
+    /// See `MoverConfig::upload_logs_s`.
+    pub(crate) logs_s: u64,
     /// See `MoverConfig::upload_markers`.
     pub(crate) markers: Vec<String>,
 }
@@ -81,6 +84,8 @@ pub(crate) struct State {
     sessions: Vec<CloseRequest>,
     /// The objects without a file, while no file waits.
     removed: BTreeMap<String, removals::Removed>,
+    /// The files that programs are still writing, by their keys.
+    logs: BTreeMap<String, logs::Log>,
 }
 
 /// A file that cannot be uploaded now.
@@ -221,11 +226,25 @@ impl Uploads {
         } else {
             state.removed.clear();
         }
+        // Before the uploads, because each of them notes the state.
+        for (key, log) in &state.logs {
+            log.problem
+                .iter()
+                .for_each(|it| add_problem(&mut shown, key, it));
+        }
+        let mut open = BTreeSet::new();
         if plan.is_empty() {
             (shown.busy_since_s, shown.is_overtaken) = (None, false);
             state.known = Some(known);
         } else {
-            self.follow(&plan, &files, known, state, &mut shown).await?;
+            open = self.follow(&plan, &files, known, state, &mut shown).await?;
+        }
+        self.find_logs(&plan, &files, &open, state);
+        if self
+            .send_logs(&self.target(&shown)?, &mut state.logs, &files)
+            .await
+        {
+            state.known = None;
         }
         for (key, blocked) in &state.blocked {
             match &blocked.why {
@@ -273,15 +292,54 @@ impl Uploads {
         Plan::new(pending, &self.markers)
     }
 
-    /// Uploads the files of a plan, and notes what has become of them.
-    async fn follow(
+    /// Finds the files that are in use. Checkpoints and markers must appear complete and in order.
+    fn find_logs(
         &self,
         plan: &Plan<'_>,
+        files: &BTreeMap<String, Inode>,
+        open: &BTreeSet<&str>,
+        state: &mut State,
+    ) {
+        let (mut before, now_s) = (std::mem::take(&mut state.logs), self.duty.now_s());
+        for planned in plan
+            .files
+            .iter()
+            .filter(|it| self.logs_s > 0 && it.checkpoint.is_none())
+        {
+            let Pending {
+                key,
+                length,
+                is_ready,
+                ..
+            } = planned.file;
+            let is_changing =
+                !is_ready && now_s.saturating_sub(changed_s(&files[key])) <= self.after_s;
+            let name = key.rsplit('/').next().unwrap_or(key);
+            let log = before.remove(key);
+            // Such a file waits for an older one, so the round has not asked whether it is open.
+            let is_unknown = !is_ready && log.is_some();
+            if (is_changing || is_unknown || open.contains(key))
+                && length > 0
+                && !logs::is_temporary(name)
+                && !plan::is_marker(name, &self.markers)
+            {
+                state.logs.insert(
+                    key.to_owned(),
+                    log.unwrap_or_else(|| logs::Log::new(self.duty.client.env.now())),
+                );
+            }
+        }
+    }
+
+    /// Uploads the files of a plan, and notes what has become of them. Returns the open ones.
+    async fn follow<'a>(
+        &self,
+        plan: &Plan<'a>,
         files: &BTreeMap<String, Inode>,
         mut known: Known,
         state: &mut State,
         shown: &mut Upload,
-    ) -> Result<(), Status> {
+    ) -> Result<BTreeSet<&'a str>, Status> {
         // This may take hours, in which `penstock status` has to know of it.
         let begun = Upload {
             busy_since_s: shown.busy_since_s.or(Some(self.duty.now_s())),
@@ -327,7 +385,7 @@ impl Uploads {
                 },
             );
         }
-        Ok(())
+        Ok(report.open)
     }
 
     /// Forgets the objects of files that do not exist any more, and removes the parts of unfinished

@@ -64,6 +64,12 @@ pub struct StorageConfig {
     pub resync_bytes_per_second: u64,
     /// Unused buffers kept for the next request.
     pub buffer_bytes: u64,
+    /// The traffic class of RDMA packets from and to this node. For RoCE, it is 4 times the DSCP.
+    pub rdma_traffic_class: u8,
+    /// The service level of these packets, from 0 to 15.
+    pub rdma_service_level: u8,
+    /// Their partition key on InfiniBand. 0 stands for the first one of each port.
+    pub rdma_partition_key: u16,
     /// Microseconds for which a thread looks for work after a read before it sleeps; -1: 50 on
     /// hosts with 16 or more processors, else 0.
     pub poll_us: i32,
@@ -101,6 +107,9 @@ impl Default for StorageConfig {
             resync_percent: 50,
             resync_bytes_per_second: 0,
             buffer_bytes: 64 << 20,
+            rdma_traffic_class: 0,
+            rdma_service_level: 0,
+            rdma_partition_key: 0,
             poll_us: -1,
             read_threads: 0,
             log: "info".to_owned(),

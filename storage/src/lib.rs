@@ -38,6 +38,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
+pub use engine::device::uring::try_io_uring;
 pub use role::{Role, Running};
 
 pub use crate::{

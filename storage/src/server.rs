@@ -61,6 +61,28 @@ pub enum ServeError {
     Start(#[from] StartError),
 }
 
+async fn prepare_rdma(
+    env: &Env,
+    rdma: &net::Rdma,
+    config: &mut StorageConfig,
+    buffers: &BufPool,
+    shutdown: &Shutdown,
+) {
+    rdma.set_class(net::RdmaClass {
+        traffic_class: config.rdma_traffic_class,
+        service_level: config.rdma_service_level,
+        partition_key: config.rdma_partition_key,
+    });
+    if rdma.addresses(env).await.is_ok() {
+        config.tags.push(TAG_RDMA.to_owned());
+        // A buffer that is freed would have to be registered again (protocol HS14).
+        buffers.keep_bursts(
+            usize::try_from(config.buffer_bytes.saturating_mul(16)).unwrap_or(usize::MAX),
+        );
+        buffers.free_old_until(env, shutdown.signal());
+    }
+}
+
 impl Role for StorageConfig {
     const NAME: &'static str = "storage";
     const DESCRIPTION: &'static str = "the storage node";
@@ -78,6 +100,9 @@ impl Role for StorageConfig {
         "slot_bytes_min",
         "resync_parallel",
         "buffer_bytes",
+        "rdma_traffic_class",
+        "rdma_service_level",
+        "rdma_partition_key",
     ];
     type Error = ServeError;
 
@@ -114,10 +139,9 @@ impl Role for StorageConfig {
             let mut transports = Transports::for_servers().protected(Some(protection));
             transports.threads = Some(IoThreads::new(self.read_threads, usize::MAX));
             let mut config = self;
-            if let Some(rdma) = &transports.rdma
-                && rdma.addresses(&env).await.is_ok()
-            {
-                config.tags.push(TAG_RDMA.to_owned());
+            let rdma = transports.rdma.clone();
+            if let Some(rdma) = &rdma {
+                prepare_rdma(&env, rdma, &mut config, &buffers, &shutdown).await;
             }
             let endpoint = Endpoint::new(&env, transports, buffers.clone(), net);
             let dir = config.data.clone();
@@ -136,7 +160,7 @@ impl Role for StorageConfig {
             let disks = disk::open::open(&env, &config, &buffers, &membership, found).await;
             diskless.set_disks(&config, disks);
             diskless.heartbeat_thread = Some(IoThreads::new(1, 1));
-            diskless.watch(&config);
+            diskless.watch(&config, rdma);
             diskless.store_maps(&config, keys);
             Ok(diskless.serve(config, data, directory))
         })
@@ -283,7 +307,7 @@ impl Diskless {
 
     /// Starts what only a process with real disks does: it watches their directories, sends
     /// reports, and follows its settings.
-    fn watch(&mut self, config: &StorageConfig) {
+    fn watch(&mut self, config: &StorageConfig, rdma: Option<net::Rdma>) {
         let (node, starting) = (&self.node, &mut self.starting);
         let present = watch::Sender::new(config.clone());
         let disks = DiskWatch::new(node, present.subscribe(), starting.workers());
@@ -291,7 +315,14 @@ impl Diskless {
 
         let reports = Reports::new(node.id, NodeKind::Storage, self.mgmtd.clone());
         let meter = Meter::new(node.clone(), self.prober.clone(), present.subscribe());
-        let reports = reports.measuring(move |details| meter.measure(details));
+        let env = node.env.clone();
+        let reports = reports.measuring(move |details| {
+            details.clients_on_tcp = rdma
+                .iter()
+                .flat_map(|it| it.clients_on_tcp(env.now()))
+                .collect();
+            meter.measure(details)
+        });
         let own = node.clone();
         starting.report(reports.applying(move |config: StorageConfig| {
             let limits = config.resync_limits();
@@ -373,6 +404,9 @@ fn check(config: &StorageConfig) -> Result<(), StartError> {
         return wrong(format!(
             "`disks` has {count} entries; it must have at most {DISKS_MAX}"
         ));
+    }
+    if config.rdma_service_level > 15 {
+        return wrong(String::from("`rdma_service_level` must be from 0 to 15"));
     }
     for (key, value, max) in [
         ("resync_parallel", config.resync_parallel, 256),

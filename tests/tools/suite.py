@@ -165,6 +165,15 @@ def put(path, content, offset=0):
     os.close(file)
 
 
+def run_scenarios(functions):
+    """Runs those that the arguments name, or all."""
+    known = {it.__name__.replace("_", "-"): it for it in functions}
+    if not set(sys.argv[1:]) <= set(known):
+        sys.exit(f"{sys.modules['__main__'].__doc__}\nThe scenarios are {' '.join(known)}.")
+    for name in sys.argv[1:] or known:
+        print(f"{name:32} ok {seconds(known[name]):5.1f} s")
+
+
 def script(name, *arguments):
     """Runs one of the project's scripts, and shows its output."""
     subprocess.run([TOP / "scripts" / name, *arguments], check=True)

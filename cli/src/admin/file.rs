@@ -12,6 +12,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
 use client::Client;
 use common::env::Env;
+use handover::mount_table;
 use types::{
     id::{InodeId, ROOT_INODE},
     inode::{FileKind, Inode},
@@ -26,7 +27,7 @@ use types::{
 
 use crate::{
     cluster::{self, ClusterArgs},
-    mount_table, out, units,
+    out, units,
 };
 
 /// More than a command has under way.

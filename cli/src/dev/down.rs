@@ -6,11 +6,12 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context as _;
 use common::env::Env;
+use handover::mount_table;
 
 use super::{lock, mounting, paths::Paths, services, state::State};
 use crate::{
     mount::waiters::{self, Waiter},
-    mount_table, out,
+    out,
 };
 
 /// How long the mount may take to flush.

@@ -5,8 +5,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, bail};
 use common::{env::Env, private};
-
-use crate::mount_table;
+use handover::mount_table;
 
 /// A system call on a mount takes milliseconds. If it takes longer than this, it waits for a dead
 /// mount process.

@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use common::env::THREADS_VARIABLE;
 use common::{env::Env, private};
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -156,10 +157,6 @@ pub(crate) enum Lifetime {
     /// thread.
     UntilCommandEnds,
 }
-
-/// The variable with which tokio's number of worker threads can be set. A value from the user takes
-/// precedence.
-const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
 
 /// The number of worker threads for a process that shares this machine with others. `processes` is
 /// their total number. `None` if the user has set a number.

@@ -6,13 +6,14 @@ use common::{
     env::Env,
     health::{self, Health},
 };
+use handover::mount_table;
 use serde::Serialize;
 
 use super::{
     paths::Paths,
     state::{Service, ServiceKind, State},
 };
-use crate::{mount_table, out};
+use crate::out;
 
 /// The state of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

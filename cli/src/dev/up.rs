@@ -18,6 +18,7 @@ use common::{
     env::{Env, Instant},
     health,
 };
+use handover::mount_table;
 
 use super::{
     bucket, chains, check, configs, lock, mounting, owner,
@@ -29,7 +30,7 @@ use super::{
 use crate::{
     args::{DevUpArgs, KvBackend, Transport},
     error::Usage,
-    mount_table, out,
+    out,
 };
 
 /// How long the mount may take to write and read one small file. Programs that look up the files of

@@ -30,26 +30,35 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
-use common::{backoff::Backoff, descriptors, env::Env, shutdown};
+use common::{
+    backoff::Backoff,
+    descriptors,
+    env::{Env, Instant},
+    shutdown,
+};
 use futures::{FutureExt as _, future::BoxFuture};
 use handover::{
     Kept,
     holders::{Lead, Successor},
-    is_dying,
+    is_dying, mount_table,
     store::{Channel, Wish},
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    process::{Pid, Signal, kill_process},
+};
 use tokio::sync::mpsc;
 
 use super::{
+    DEVICES,
+    early::CLUSTER_ANSWERS,
     replace::{self, Request},
-    serving::{DATA_LOST, DEVICES, KEY_REPLACED},
+    serving::{DATA_LOST, KEY_REPLACED},
     waiters,
 };
 use crate::{
     args::MountArgs,
     error::{self, FAILED, SaidElsewhere},
-    mount_table,
 };
 
 /// How often the holder looks whether the serving process is dying. Usually the kernel tells it
@@ -66,6 +75,8 @@ const SHARED_TRIAL_LIMIT: Duration = Duration::from_secs(15);
 const FOLLOWER_LIMIT: Duration = Duration::from_secs(15);
 /// How long the mount writes its buffers before it leaves them to another holder.
 const WRITE_LIMIT: Duration = Duration::from_secs(20);
+/// How long new processes try to send the data of a mount that is unmounted (protocol HS20).
+const UNMOUNTED_LIMIT: Duration = Duration::from_secs(60);
 /// Pauses before a serving process is started that could not serve.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -136,7 +147,7 @@ pub(super) struct Leading {
 /// What outlives the serving processes.
 pub(super) struct MountHolder<'a> {
     env: Env,
-    args: &'a MountArgs,
+    pub(super) args: &'a MountArgs,
     cluster: &'a Path,
     pub(super) point: PathBuf,
     program: Program,
@@ -155,6 +166,8 @@ pub(super) struct MountHolder<'a> {
     /// Ready when this process is asked to end.
     pub(super) asked: BoxFuture<'static, io::Result<()>>,
     was_asked: bool,
+    /// Since when the kernel has ended the mount while no process has served it.
+    unmounted_at: Option<Instant>,
 }
 
 impl<'a> MountHolder<'a> {
@@ -189,13 +202,14 @@ impl<'a> MountHolder<'a> {
             successor: None,
             asked: shutdown::termination().boxed(),
             was_asked: false,
+            unmounted_at: None,
         })
     }
 
     /// Mounts or continues the mount, and keeps it until it is unmounted, this process is asked to
     /// end, or another holder wants it.
     pub(super) async fn run(&mut self, leading: Option<Leading>) -> anyhow::Result<Outcome> {
-        self.leading = leading;
+        (self.leading, self.unmounted_at) = (leading, None);
         self.device = self.mounted_device().filter(|_| self.is_mounted());
         let outcome = self.serve_again_and_again().await;
         self.leading = None;
@@ -229,6 +243,11 @@ impl<'a> MountHolder<'a> {
                     self.kept.clear();
                     return Ok(Outcome::Lost);
                 }
+                End::Exited(status)
+                    if status.code() == Some(CLUSTER_ANSWERS.into()) && !self.was_asked =>
+                {
+                    continue;
+                }
                 End::Exited(status) => format!("it has ended with {status}"),
                 End::Died(how) => how,
                 End::Replaced(request) => {
@@ -236,17 +255,7 @@ impl<'a> MountHolder<'a> {
                     continue;
                 }
             };
-            if self.was_asked {
-                self.release(&why)?;
-                bail!(
-                    "data that programs have not synced may be lost, because the serving process has died while the mount ended: {why}"
-                );
-            }
-            if self.is_shared_trial() {
-                bail!("this version cannot serve the mount, so the previous one continues: {why}");
-            }
-            tracing::error!(why, "the serving process has died");
-            self.end_trial(&why);
+            self.after_death(&why)?;
             if has_worked {
                 backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX)
             } else {
@@ -262,6 +271,39 @@ impl<'a> MountHolder<'a> {
             }
             tracing::warn!("starting another process for the mount; programs wait for it");
         }
+    }
+
+    /// Fails unless another serving process is to be started.
+    fn after_death(&mut self, why: &str) -> anyhow::Result<()> {
+        if self.was_asked || self.is_abandoned() {
+            self.release(why)?;
+            bail!(
+                "data that programs have not synced may be lost, because the serving process has died while the mount ended: {why}"
+            );
+        }
+        if self.is_shared_trial() {
+            bail!("this version cannot serve the mount, so the previous one continues: {why}");
+        }
+        tracing::error!(why, "the serving process has died");
+        self.end_trial(why);
+        Ok(())
+    }
+
+    /// Whether the kernel has ended the mount more than `UNMOUNTED_LIMIT` ago.
+    fn is_abandoned(&mut self) -> bool {
+        let (devices, now) = (
+            self.kept.copies(DEVICES).unwrap_or_default(),
+            self.env.now(),
+        );
+        // Without flags, this reports only the error of a device that has no connection.
+        let has_ended = |it| {
+            poll(
+                &mut [PollFd::new(it, PollFlags::empty())],
+                Some(&Timespec::default()),
+            ) == Ok(1)
+        };
+        devices.first().is_some_and(has_ended)
+            && now >= *self.unmounted_at.get_or_insert(now) + UNMOUNTED_LIMIT
     }
 
     /// Runs one serving process. Also returns whether it has begun to serve.
@@ -305,7 +347,8 @@ impl<'a> MountHolder<'a> {
             "the mount ends without a serving process; programs that use it get errors"
         );
         self.kept.clear();
-        if self.is_released() {
+        // After an unmount, the next mount may have got the same directory and device number.
+        if self.is_released() || self.unmounted_at.is_some() {
             Ok(())
         } else {
             fuse::unmount_lazy(&self.point).context("unmount")
@@ -318,7 +361,12 @@ impl<'a> MountHolder<'a> {
             Some(_) => (SHARED_TRIAL_LIMIT, Signal::USR1),
             None => (TRIAL_LIMIT, Signal::TERM),
         };
-        let trial_end = self.env.now() + limit;
+        let trial_end = self.env.now()
+            + if self.is_mounted() || self.is_shared_trial() {
+                limit
+            } else {
+                TRIAL_LIMIT
+            };
         loop {
             let is_trial = self.trial.is_some() || self.is_shared_trial();
             tokio::select! {
@@ -358,11 +406,15 @@ impl<'a> MountHolder<'a> {
                     self.successor = Some(successor);
                     serving.signal(order_to_end);
                 }
-                () = self.env.sleep_until(trial_end), if is_trial => {
+                () = self.env.sleep_until(trial_end), if is_trial || !self.is_mounted() => {
                     self.kill(serving).await;
                     return Ok(End::Died(String::from("it does not begin to serve")));
                 }
                 () = self.env.sleep(LOOK_EVERY) => {
+                    if !serving.was_ready && self.is_abandoned() {
+                        self.kill(serving).await;
+                        return Ok(End::Died(String::from("the next one cannot reach the cluster")));
+                    }
                     if is_dying(serving.pid) {
                         self.drain(serving).await;
                         let how = "killed; some of its threads wait for the kernel";
@@ -401,6 +453,8 @@ impl<'a> MountHolder<'a> {
         if !self.finds_follower().await || !self.is_mounted() {
             return false;
         }
+        // Pods can write more until the process ends.
+        let is_unused = mount_table::is_bound_elsewhere(&self.point).is_ok_and(|it| !it);
         let point = self.point.clone();
         let written = self
             .env
@@ -411,7 +465,12 @@ impl<'a> MountHolder<'a> {
             Duration::ZERO
         };
         match self.env.timeout(limit, written).await {
-            Ok(Ok(())) => tracing::info!("all buffers are written"),
+            Ok(Ok(())) => {
+                tracing::info!("all buffers are written");
+                if is_unused && mount_table::is_bound_elsewhere(&self.point).is_ok_and(|it| !it) {
+                    self.kept.note_written();
+                }
+            }
             Ok(Err(error)) => {
                 tracing::warn!(error = error::text(&error), "not all buffers are written");
             }

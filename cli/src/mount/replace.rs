@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use common::env::Env;
 use handover::{
     FORMAT,
@@ -29,7 +29,7 @@ use rustix::{
 };
 use tokio::sync::mpsc;
 
-use crate::{mount_table, out};
+use crate::out;
 
 /// A request to run another program.
 pub(super) struct Request {
@@ -108,7 +108,8 @@ fn read(connection: OwnedFd) -> io::Result<Request> {
     let user = socket_peercred(&connection)?.uid;
     let asker = Channel::from(connection);
     if !user.is_root() && user != geteuid() {
-        asker.refuse("the mount belongs to another user")?;
+        let _told = asker.refuse("the mount belongs to another user").is_ok();
+        common::descriptors::discard(asker.into());
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let Some(Message::Keep(format, mut program)) = asker.receive()? else {
@@ -128,17 +129,9 @@ fn read(connection: OwnedFd) -> io::Result<Request> {
 
 /// Makes the mount at `dir` use this program.
 pub(super) fn replace(dir: &Path) -> anyhow::Result<()> {
-    let point = mount_table::absolute(dir);
-    let point = point.with_context(|| format!("cannot find {}", dir.display()))?;
-    let mounted = mount_table::mounted_at(&point)?;
-    let mounted = mounted.with_context(|| format!("{} is not a mount point", dir.display()))?;
-    let shown = dir.display();
-    ensure!(
-        mounted.is_penstock(),
-        "{shown} is a mount of {}, not of Penstock",
-        mounted.kind
-    );
-    let Some(socket) = connect_to_newest(&mounted.device, |it| mounted.check_server(it))? else {
+    let (mounted, shown) = (super::find(dir)?, dir.display());
+    let Some(socket) = connect_to_newest(&mounted.device, |it| Ok(mounted.check_server(it)?))?
+    else {
         bail!(
             "the process of {shown} does not answer; it has ended, or is in another network namespace"
         );

@@ -20,7 +20,7 @@ use handover::{
 use tokio::signal::unix::{SignalKind, signal};
 use types::status::{Status, StatusCode};
 
-use super::{READY, key, waiters};
+use super::{DEVICES, READY, early, key, waiters};
 use crate::{
     args::MountArgs,
     cluster,
@@ -28,9 +28,8 @@ use crate::{
     out,
 };
 
-/// The names under which the holder keeps descriptors: the devices of the mount, the memory of the
-/// handover, and the files of buffers with their numbers.
-pub(crate) const DEVICES: &str = "devices";
+/// The names under which the holder keeps the memory of the handover, and the files of buffers with
+/// their numbers.
 const MEMORY: &str = "memory";
 const BUFFERS: &str = "buffers ";
 
@@ -53,6 +52,7 @@ pub(crate) async fn run(
     options: MountOptions,
 ) -> anyhow::Result<()> {
     descriptors::raise_limit();
+    let memory = out::bytes(common::config::memory::set_budget(options.memory));
     let (shutdown, readiness) = (Shutdown::new(), Readiness::default());
     readiness.not_ready("mount", "connecting to the cluster");
     let holder = std::io::stdin().as_fd().try_clone_to_owned();
@@ -69,22 +69,18 @@ pub(crate) async fn run(
     }
     let earlier: Vec<String> = left.keys().cloned().collect();
     let handover = take_over(&holder, &mut left, devices.is_none())?;
+    if left.contains_key(early::WAITS)
+        || devices.is_none() && options.wait.is_some() && !early::has_answer(env, cluster).await?
+    {
+        return early::run(env, args, cluster, &options, &holder, &handover, devices).await;
+    }
     let mut config = cluster::load(cluster)?;
     let has_new_key = args.holders.is_some()
         && key::use_first(&holder, &mut left, &mut config).context("keep the key of the mount")?;
     let other = holder.try_clone().context("use the socket to the holder")?;
     handover.attach(other, left);
     let client = connect(env, args, cluster, config, &handover, &shutdown).await;
-    let client = client.map_err(|error| match error.downcast_ref::<Status>() {
-        Some(status) if status.code == StatusCode::Evicted => {
-            tracing::error!(%status, "the mount ends");
-            SaidElsewhere(DATA_LOST).into()
-        }
-        Some(status) if has_new_key && status.code == StatusCode::NotListed => {
-            SaidElsewhere(KEY_REPLACED).into()
-        }
-        _ => error,
-    })?;
+    let client = client.map_err(|error| with_exit_code(error, has_new_key))?;
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
         kept.context("leave the buffers to the next process")?;
@@ -104,13 +100,13 @@ pub(crate) async fn run(
     // If the holder is dead, this process has got SIGTERM.
     let _told = holder.ready().is_ok();
     readiness.ready("mount");
-    tracing::info!(point = %point.display(), "mounted");
+    tracing::info!(point = %point.display(), memory, "mounted");
     let forgets = async {
         forget_buffers(&mount, &handover, &holder, &earlier).await;
         std::future::pending().await
     };
     let unwritten = tokio::select! {
-        ended = waiters::answer_until(env, &mount, until_end(&mount, asked)) => ended?,
+        ended = waiters::answer_until(env, &mount, &args.options, until_end(&mount, asked)) => ended?,
         never = forgets => never,
     };
     shutdown.trigger();
@@ -120,6 +116,20 @@ pub(crate) async fn run(
         return Err(SaidElsewhere(DATA_LOST).into());
     }
     Ok(())
+}
+
+/// Tells the holder of a refusal after which another process would fail too.
+fn with_exit_code(error: anyhow::Error, has_new_key: bool) -> anyhow::Error {
+    match error.downcast_ref::<Status>() {
+        Some(status) if status.code == StatusCode::Evicted => {
+            tracing::error!(%status, "the mount ends");
+            SaidElsewhere(DATA_LOST).into()
+        }
+        Some(status) if has_new_key && status.code == StatusCode::NotListed => {
+            SaidElsewhere(KEY_REPLACED).into()
+        }
+        _ => error,
+    }
 }
 
 /// Completes when this process is to unmount. All processes of a container can get SIGTERM at once,

@@ -12,6 +12,7 @@ use common::env::Env;
 use handover::{
     Kept,
     holders::{Holders, Lead, Successor, abort_mount},
+    mount_table,
     store::Wish,
 };
 use rustix::io::Errno;
@@ -21,7 +22,7 @@ use super::{
     holder::{Leading, MountHolder, Outcome},
     key, waiters,
 };
-use crate::{cluster, error, mount_table};
+use crate::{cluster, error};
 
 /// How often a holder tries the lock. Programs wait for this long after the end of the previous
 /// holder.
@@ -35,6 +36,7 @@ const OTHER_FORMAT: &str = "this version cannot take the mount over, because its
 const OTHER_KEY: &str = "the cluster file has a new key, but the mount keeps the old one; drain this node. It mounts anew when no volume is published";
 const UNWRITTEN: &str =
     "the mount is made anew when it has written its data; see `penstock status`";
+const LEFT_DATA: &str = "the dead mount may have unwritten data, which this version cannot read; start the previous version again, or give the data up with --discard-unwritten (mount.discardUnwritten in the chart)";
 const DETACHED: &str = "the mount was detached from its directory, so no volume can be published; drain this node. It mounts anew when no program uses it";
 
 type Wishes = mpsc::UnboundedSender<(Wish, Successor)>;
@@ -48,6 +50,8 @@ struct Standby<'a> {
     cluster: &'a Path,
     /// It has not had the lock yet.
     is_new: bool,
+    /// See `--discard-unwritten`.
+    may_discard: bool,
     /// What it has logged last, so that each reason appears once.
     logged: String,
 }
@@ -70,6 +74,7 @@ pub(super) async fn run(
         point: &point,
         cluster,
         is_new: true,
+        may_discard: holder.args.discard_unwritten,
         logged: String::new(),
     };
     // If this fails, it exists, or the serving process says why it cannot mount.
@@ -241,7 +246,11 @@ impl Standby<'_> {
             return Ok(false);
         }
         if !self.kept.is_served() {
-            return Ok(true);
+            let may_end = self.may_discard || self.kept.is_written();
+            if !may_end {
+                self.log(LEFT_DATA);
+            }
+            return Ok(may_end);
         }
         let point = self.point.to_owned();
         let unwritten = self.env.blocking(move || waiters::write_all(&point)).await;

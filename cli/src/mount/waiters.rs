@@ -18,17 +18,21 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use common::env::{Env, pause_thread};
-use fuse::{Mount, Unwritten};
+use common::{
+    descriptors::Untrusted,
+    env::{Env, pause_thread},
+};
+use fuse::{EarlyMount, Mount, Unwritten};
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use handover::mount_table::{self, MountEntry};
 use rustix::{io::Errno, net::sockopt::socket_peercred, process::geteuid};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream, unix::WriteHalf},
     sync::watch,
 };
-
-use crate::mount_table::{self, MountEntry};
 
 /// The pause between two attempts to listen or to connect.
 const AGAIN: Duration = Duration::from_millis(50);
@@ -40,6 +44,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(120);
 const LAST_LIMIT: Duration = Duration::from_secs(5);
 /// In place of a question: the mount is about to be ended by force.
 const FORCE: u8 = b'!';
+/// In place of a question: the answer is a string with the options of the mount.
+const OPTIONS: u8 = b'o';
 /// The most files that an error message names.
 const SHOWN_MAX: usize = 20;
 
@@ -47,10 +53,47 @@ fn address(device: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("penstock-unmount-{device}"))
 }
 
+/// What commands need of a mount. `Mount` describes the methods.
+pub(super) trait Served {
+    fn device(&self) -> Option<&str>;
+    async fn unmounted(&self);
+    /// The mount, if it can have data.
+    fn connected(&self) -> Option<&Mount>;
+}
+
+impl Served for Mount {
+    fn device(&self) -> Option<&str> {
+        self.device()
+    }
+
+    async fn unmounted(&self) {
+        self.unmounted().await;
+    }
+
+    fn connected(&self) -> Option<&Mount> {
+        Some(self)
+    }
+}
+
+impl Served for EarlyMount {
+    fn device(&self) -> Option<&str> {
+        self.device()
+    }
+
+    async fn unmounted(&self) {
+        self.unmounted().await;
+    }
+
+    fn connected(&self) -> Option<&Mount> {
+        None
+    }
+}
+
 /// Answers commands until `end` returns, and then tells them its result.
 pub(super) async fn answer_until(
     env: &Env,
-    mount: &Mount,
+    mount: &impl Served,
+    options: &str,
     end: impl Future<Output = anyhow::Result<Vec<Unwritten>>>,
 ) -> anyhow::Result<Vec<Unwritten>> {
     let (tell, last) = watch::channel(None);
@@ -62,7 +105,7 @@ pub(super) async fn answer_until(
             // The kernel gives the number of the device to the next mount.
             () = mount.unmounted(), if is_mounted => (is_mounted, listener) = (false, None),
             stream = accept(env, mount, &mut listener), if is_mounted => {
-                talks.push(talk(stream, mount, last.clone()));
+                talks.push(talk(stream, mount.connected(), options, last.clone()));
             }
             // After an error, the command has ended.
             Some(_ended) = talks.next() => {}
@@ -76,22 +119,29 @@ pub(super) async fn answer_until(
 
 /// Waits for a command of root or of the user who has mounted. Other users must not learn the names
 /// of files.
-async fn accept(env: &Env, mount: &Mount, listener: &mut Option<UnixListener>) -> UnixStream {
+async fn accept(
+    env: &Env,
+    mount: &impl Served,
+    listener: &mut Option<Untrusted<UnixListener>>,
+) -> UnixStream {
     loop {
         if listener.is_none() {
             // This fails while a previous process has not ended completely.
-            *listener = mount.device().and_then(|device| listen(device).ok());
+            *listener = mount
+                .device()
+                .and_then(|device| listen(device).ok())
+                .map(Untrusted::from);
         }
         let accepted = match listener {
             Some(listener) => listener.accept().await.ok(),
             None => None,
         };
-        let Some((stream, _)) = accepted else {
+        let Some(stream) = accepted else {
             env.sleep(AGAIN).await;
             continue;
         };
-        if socket_peercred(&stream).is_ok_and(|peer| peer.uid.is_root() || peer.uid == geteuid()) {
-            return stream;
+        if socket_peercred(&*stream).is_ok_and(|peer| peer.uid.is_root() || peer.uid == geteuid()) {
+            return stream.into_inner();
         }
     }
 }
@@ -104,20 +154,26 @@ fn listen(device: &str) -> io::Result<UnixListener> {
 
 async fn talk(
     mut stream: UnixStream,
-    mount: &Mount,
+    mount: Option<&Mount>,
+    options: &str,
     mut last: watch::Receiver<Option<Vec<Unwritten>>>,
 ) -> io::Result<()> {
     let (mut questions, mut answers) = stream.split();
-    let mut answer = Vec::new();
+    let mut answer = json!([]);
     loop {
         send(&mut answers, &answer).await?;
         let next = async {
-            if questions.read_u8().await? == FORCE {
-                mount.force();
-                return std::future::pending().await;
-            }
-            match mount.write_all().await {
-                Some(unwritten) => io::Result::Ok(unwritten),
+            let answer = match (questions.read_u8().await?, mount) {
+                (OPTIONS, _) => Some(json!(options)),
+                (_, None) => Some(json!([])),
+                (FORCE, Some(mount)) => {
+                    mount.force();
+                    None
+                }
+                (_, Some(mount)) => mount.write_all().await.map(|it| json!(it)),
+            };
+            match answer {
+                Some(answer) => io::Result::Ok(answer),
                 None => std::future::pending().await,
             }
         };
@@ -131,8 +187,8 @@ async fn talk(
     send(&mut answers, &answer).await
 }
 
-async fn send(answers: &mut WriteHalf<'_>, unwritten: &[Unwritten]) -> io::Result<()> {
-    let mut line = serde_json::to_vec(unwritten)?;
+async fn send(answers: &mut WriteHalf<'_>, answer: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(answer)?;
     line.push(b'\n');
     answers.write_all(&line).await
 }
@@ -189,6 +245,16 @@ impl Waiter {
 
     /// The next answer. Without a question, that is the last one.
     pub(crate) fn answer(&mut self) -> anyhow::Result<Vec<Unwritten>> {
+        self.read()
+    }
+
+    /// The options with which it was mounted.
+    pub(super) fn options(&mut self) -> anyhow::Result<String> {
+        self.0.get_mut().write_all(&[OPTIONS])?;
+        self.read()
+    }
+
+    fn read<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         let mut line = String::new();
         let read = self.0.read_line(&mut line);
         read.context("its process does not answer")?;

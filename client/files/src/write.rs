@@ -32,6 +32,7 @@ use std::{
 use client::{Origin, Requester, check_end};
 use common::{
     buf::RegisteredBuf,
+    config::memory::scaled,
     env::Mistake,
     sync::Mutex,
     trace::{self, Subject},
@@ -96,7 +97,7 @@ impl WriteBehind {
     /// It may never have more than the space that is left for all others. So files whose chains are
     /// away cannot use up the buffer, however many they are.
     fn admits(&self, memory: usize, bytes: usize) -> bool {
-        let left = TOTAL_BYTES_MAX.saturating_sub(self.memory.load(Ordering::Relaxed));
+        let left = scaled(TOTAL_BYTES_MAX).saturating_sub(self.memory.load(Ordering::Relaxed));
         memory + bytes <= FILE_BYTES_MAX.min(left)
     }
 

@@ -16,14 +16,15 @@ use tonic::Status;
 use types::{
     fileset::{Destination, SNAPSHOTS},
     id::{ChainTableId, InodeId},
-    inode::FileKind,
+    inode::{FileKind, InodeData},
     rpc::{
         Rpc,
         meta::{
             At, CreateSnapshot, FilesetChange, FindInnerTree, GetAttr, GetFileset, InnerTree,
             InodeRequest, ListSnapshots, Lookup, Mkdir, MkdirRequest, NameRequest, ProvideClone,
             ProvideCloneRequest, ProvideTree, ProvideTreeRequest, RaiseLimits, RaiseLimitsRequest,
-            RemoveInnerTree, RemoveSnapshot, SetConversion, SetFileset,
+            RemoveInnerTree, RemoveSnapshot, SetConversion, SetFileset, Symlink, SymlinkRequest,
+            Unlink, UnlinkRequest,
         },
     },
     status::{self, StatusCode},
@@ -40,6 +41,9 @@ use crate::{
 /// A call that waits for the connection of another one has at least this time for its own attempt,
 /// so that it learns the reason too.
 const CONNECT_MIN: Duration = Duration::from_millis(200);
+
+/// This directory has a symbolic link for each name of a snapshot, with the name of its claim.
+const SNAPSHOT_NAMES: &str = "snapshot-names";
 
 /// The controller's connection to the metadata servers, which is made when a call needs it.
 pub(super) struct Claims {
@@ -230,6 +234,23 @@ impl Claims {
             })
             .await?;
         }
+        match call.release_name(&at.what).await? {
+            Some(other) if other != wanted.claim => {
+                return Err(Status::already_exists(format!(
+                    "the volume {other} has a snapshot with this name"
+                )));
+            }
+            Some(_) => {}
+            None => {
+                let link = SymlinkRequest {
+                    parent: call.provide_directory(SNAPSHOT_NAMES).await?,
+                    name: at.what.clone(),
+                    target: wanted.claim.clone().into(),
+                };
+                call.ask_unless::<Symlink>(&link, StatusCode::Exists)
+                    .await?;
+            }
+        }
         if let Some(taken) = call
             .ask_unless::<CreateSnapshot>(&at, StatusCode::Exists)
             .await?
@@ -264,7 +285,9 @@ impl Claims {
         {
             tracing::info!(snapshot = snapshot.id(), "deleted");
         }
-        Ok(())
+        call.release_name(snapshot.snapshot.as_deref().unwrap_or_default().as_bytes())
+            .await
+            .map(drop)
     }
 
     /// The parameters of a volume that must exist.
@@ -367,7 +390,43 @@ impl Call<'_> {
 
     /// The directory of the claims. It is made if it is missing.
     async fn directory(&self) -> Result<InodeId, Status> {
-        let name = named(self.top(), CLAIMS);
+        self.provide_directory(CLAIMS).await
+    }
+
+    /// Frees the name of a snapshot that does not exist. Otherwise it returns the claim.
+    async fn release_name(&self, name: &[u8]) -> Result<Option<String>, Status> {
+        let (parent, name) = (self.provide_directory(SNAPSHOT_NAMES).await?, name.to_vec());
+        let request = NameRequest {
+            parent,
+            name: name.clone(),
+        };
+        let link = self
+            .ask_unless::<Lookup>(&request, StatusCode::NotFound)
+            .await?;
+        let Some(InodeData::Symlink { target }) = link.map(|it| it.data) else {
+            return Ok(None);
+        };
+        let [claim, snapshot] = [&target, &name].map(|it| String::from_utf8_lossy(it).into_owned());
+        let source = Source {
+            claim,
+            snapshot: Some(snapshot),
+        };
+        if self.find(&source).await?.is_some() {
+            return Ok(Some(source.claim));
+        }
+        let request = UnlinkRequest {
+            parent,
+            name,
+            hold: None,
+            is_temporary: true,
+        };
+        self.ask_unless::<Unlink>(&request, StatusCode::NotFound)
+            .await?;
+        Ok(None)
+    }
+
+    async fn provide_directory(&self, name: &str) -> Result<InodeId, Status> {
+        let name = named(self.top(), name);
         if let Some(found) = self
             .ask_unless::<Lookup>(&name, StatusCode::NotFound)
             .await?

@@ -1,9 +1,11 @@
 //! Snapshots of claims, and the sources of new claims (protocol KU26).
 
-use bpfman_csi::v1::{self as csi, volume_content_source::Type};
 use tonic::Status;
 
-use crate::volume::{self, Volume, missing};
+use crate::{
+    proto::v1::{self as csi, volume_content_source::Type},
+    volume::{self, Volume, missing},
+};
 
 /// A claim, or a snapshot of it.
 #[derive(Clone, Debug, PartialEq, Eq)]

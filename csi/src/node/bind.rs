@@ -1,7 +1,7 @@
 //! Bind mounts (protocol KU8, KU9). A mount gets its flags before it is attached, so a read-only
 //! one is never writable.
 //!
-//! No function reads the table of all mounts, whose length grows with the number of pods.
+//! The mount table grows with the number of pods, so only volumes for a single pod read it.
 
 use std::{
     io,
@@ -102,8 +102,12 @@ pub(super) fn mounted_at(path: &Path) -> Result<Option<DirectoryId>, Errno> {
 }
 
 /// Makes the target, and attaches the mount there unless its directory is there already. Replaces
-/// any other mount.
-pub(super) fn attach(mount: &OwnedFd, target: &Path) -> Result<Bound, Status> {
+/// any other mount. `exclusive` is the path of a volume that may have only one target.
+pub(super) fn attach(
+    mount: &OwnedFd,
+    target: &Path,
+    exclusive: Option<&Path>,
+) -> Result<Bound, Status> {
     let source = statx(
         mount,
         "",
@@ -113,6 +117,20 @@ pub(super) fn attach(mount: &OwnedFd, target: &Path) -> Result<Bound, Status> {
     let source = source.map_err(|errno| failed("look at the volume for", target, errno))?;
     if mounted_at(target) == Ok(Some(DirectoryId::of(&source))) {
         return Ok(Bound::Before);
+    }
+    if let Some(root) = exclusive {
+        let device = format!("{}:{}", source.stx_dev_major, source.stx_dev_minor);
+        let table = handover::mount_table::all()?;
+        let mut same = table
+            .iter()
+            .filter(|it| it.device == device && it.root == root);
+        // The first mount of the top is that of the node.
+        if let Some(other) = same.nth(usize::from(root == Path::new("/"))) {
+            return Err(Status::failed_precondition(format!(
+                "the volume is for a single pod, and is published at {}",
+                other.point.display()
+            )));
+        }
     }
     unmount_all(target)?;
     match mkdir(target, Mode::from_raw_mode(0o750)) {

@@ -13,6 +13,7 @@ use common::env::Env;
 use handover::{
     Kept,
     holders::{Holders, abort_mount},
+    mount_table::is_bound_elsewhere,
 };
 use tonic::Status;
 
@@ -93,7 +94,10 @@ impl Holding {
             if self.kept.is_served() || self.kept.is_empty() {
                 served = self.env.now();
             } else if self.env.now() >= served + limit {
-                self.give_up();
+                // If no pod waits, the data is kept for a version that can write it.
+                if self.kept.is_written() || is_bound_elsewhere(&self.point).unwrap_or(true) {
+                    self.give_up();
+                }
             }
         }
     }

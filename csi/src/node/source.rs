@@ -1,10 +1,6 @@
 //! Finds the directory that a pod gets (protocol KU8, KU12). All of this can wait for the mount.
 
-use std::{
-    io,
-    os::{fd::OwnedFd, unix::net::UnixDatagram},
-    path::Path,
-};
+use std::{io, os::fd::OwnedFd, path::Path};
 
 use rustix::{
     fs::{FsWord, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstatfs, open, openat2},
@@ -31,11 +27,6 @@ pub(super) enum Source {
     Rings,
 }
 
-/// Whether the kernel lets the mount refuse descriptors, with which a program could block it.
-pub(super) fn is_safe_for_rings() -> bool {
-    UnixDatagram::unbound().is_ok_and(ring::protocol::socket::refuse_descriptors)
-}
-
 pub(super) fn not_mounted() -> Status {
     Status::unavailable(
         "the file system is not mounted on this node; see the log of the pod of the mount",
@@ -43,15 +34,6 @@ pub(super) fn not_mounted() -> Status {
 }
 
 impl Source {
-    pub(super) fn rings(is_allowed: bool) -> Result<Self, Status> {
-        is_allowed.then_some(Self::Rings).ok_or_else(|| {
-            Status::failed_precondition(
-                "rings need Linux 6.16, because on this kernel root in a pod could block the mount of all pods; if you trust all pods, set \
-                 ringsOnOldKernels in the chart",
-            )
-        })
-    }
-
     /// Prepares a mount of it. `directory` is that of the driver.
     pub(super) fn detach(
         &self,
@@ -123,17 +105,5 @@ fn explain(volume: &Volume, error: &io::Error) -> Status {
             "cannot use {}: {error}; see `penstock status`",
             volume.path()
         )),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rings_are_refused_where_a_pod_could_block_the_mount() {
-        let refused = Source::rings(false).err().unwrap();
-        assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains("ringsOnOldKernels"));
     }
 }

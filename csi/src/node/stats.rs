@@ -7,9 +7,6 @@ use std::{
     time::Duration,
 };
 
-use bpfman_csi::v1::{
-    NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage, volume_usage::Unit,
-};
 use common::{env::Env, sync::Mutex};
 use rustix::{
     fs::{AtFlags, CWD, StatxFlags, statfs, statx},
@@ -21,6 +18,9 @@ use tonic::Status;
 use super::{
     bind::{self, DirectoryId},
     source::FUSE,
+};
+use crate::proto::v1::{
+    NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage, volume_usage::Unit,
 };
 
 /// After this time, the mount gives up the quota and reports the numbers of the whole file system

@@ -13,9 +13,6 @@ kubeletDir: /var/lib/kubelet
 servers: true
 keySecret: ""
 
-# Give pods the socket for rings also before Linux 6.16. WARNING: root in such a pod can then block the mount of all pods of its node.
-ringsOnOldKernels: false
-
 storageClass:
   # By default, the name of the release.
   name: ""
@@ -27,10 +24,12 @@ storageClass:
 
 # The two pods on each node.
 mount:
-  # See `penstock mount -o help`.
-  options: ""
+  # See `penstock mount -o help`. Keep `memory` at half of the request below.
+  options: memory=1G
+  # DATA LOSS: a version with a new format replaces a dead mount, although that may have unwritten data.
+  discardUnwritten: false
   # There is no limit of memory, because the rings of pods can add to it.
-  requests: {cpu: 250m, memory: 512Mi}
+  requests: {cpu: 250m, memory: 2Gi}
   nodeSelector: {}
   tolerations: [{operator: Exists}]
 
@@ -45,7 +44,6 @@ sidecars:
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v1.13.2
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
-  registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 
 # The rest applies only with servers. Classes, sizes and the number of disks cannot be changed later.
 

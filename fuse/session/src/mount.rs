@@ -34,6 +34,8 @@ const HELPER: &str = "fusermount3";
 pub struct MountOptions {
     /// The name of the file system in the list of mounts, which must not contain commas.
     pub name: String,
+    /// Its source in that list.
+    pub source: String,
     /// Nothing can be changed.
     pub is_read_only: bool,
     /// Each write behaves as with O_SYNC.
@@ -72,6 +74,15 @@ impl MountOptions {
         flags
     }
 
+    /// Gives the mount at `point` those of the options that are flags of mount(2).
+    ///
+    /// # Errors
+    /// When the system refuses.
+    pub fn remount(&self, point: &Path) -> io::Result<()> {
+        let flags = self.flags().into_iter().map(|(flag, _)| flag).collect();
+        Ok(rustix::mount::mount_remount(point, flags, "")?)
+    }
+
     /// The options that the kernel's FUSE client reads.
     fn words(&self) -> Vec<String> {
         let mut words = vec![format!("subtype={}", self.name)];
@@ -106,13 +117,14 @@ fn mount_directly(point: &Path, options: &MountOptions) -> io::Result<Device> {
     words.extend(options.words());
     let words = CString::new(words.join(","))?;
     let flags = options.flags().into_iter().map(|(flag, _)| flag).collect();
-    rustix::mount::mount(&options.name, point, "fuse", flags, &*words)?;
+    rustix::mount::mount(&options.source, point, "fuse", flags, &*words)?;
     Ok(device)
 }
 
 /// The helper sends the device through the socket whose number `_FUSE_COMMFD` contains.
 fn mount_with_helper(point: &Path, options: &MountOptions) -> io::Result<Device> {
-    let mut words = vec![format!("fsname={}", options.name)];
+    let source = options.source.replace('\\', "\\\\").replace(',', "\\,");
+    let mut words = vec![format!("fsname={source}")];
     words.extend(options.flags().iter().map(|(_, name)| (*name).to_owned()));
     words.extend(options.words());
     let (ours, theirs) = UnixStream::pair()?;

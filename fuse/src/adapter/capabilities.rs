@@ -59,7 +59,7 @@ pub(crate) fn checker(capabilities: u64) -> Checker {
     }
 }
 
-pub(super) fn negotiate(
+pub(crate) fn negotiate(
     offer: Offer,
     background_max: u16,
     locks: LockScope,

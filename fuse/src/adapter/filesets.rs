@@ -96,10 +96,7 @@ impl Adapter {
             arguments.out_size,
         );
         // The kernel has not checked the groups for what lies below the directory.
-        let groups = match identity.groups {
-            Groups::Known(groups) => groups,
-            _ => Vec::new(),
-        };
+        let groups = identity.known_groups().to_vec();
         let is_unprivileged = identity.uid == 0 && !checks.is_root;
         identity.groups = if is_unprivileged {
             Groups::Unprivileged(groups)

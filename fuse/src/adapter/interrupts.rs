@@ -170,7 +170,7 @@ impl Adapter {
 }
 
 /// Whether a signal ends a thread. `None` if the thread cannot be seen. Blocks.
-fn find_fatal_signal(thread: u32) -> Option<bool> {
+pub(crate) fn find_fatal_signal(thread: u32) -> Option<bool> {
     let status = threads::status(thread);
     if status.is_empty() {
         return (!threads::is_hidden(thread)).then_some(false);

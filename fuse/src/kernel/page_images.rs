@@ -21,7 +21,7 @@ use std::{
     ops::Range,
 };
 
-use common::sync::Mutex;
+use common::{config::memory::scaled, sync::Mutex};
 use types::id::InodeId;
 
 /// The unit in which content is remembered. Pages of the kernel are this long, or a multiple of it.
@@ -199,7 +199,7 @@ impl PageImages {
             let end = (start + PAGE).min(content.len());
             let part = content.get(start..end).unwrap_or_default();
             let is_zero = part.iter().all(|byte| *byte == 0);
-            if images.bytes >= OVERFULL {
+            if images.bytes >= scaled(OVERFULL) {
                 images.set(inode, page, None);
                 continue;
             }
@@ -214,13 +214,13 @@ impl PageImages {
         let bytes = offset..offset + length as u64;
         images.reads.push_back((number, PageRange { inode, bytes }));
         images.clean();
-        images.bytes > BYTES_MAX && !std::mem::replace(&mut images.is_dropping, true)
+        images.bytes > scaled(BYTES_MAX) && !std::mem::replace(&mut images.is_dropping, true)
     }
 
     /// The pages that the kernel has to drop next. `None` if there are few enough.
     pub(crate) fn oldest(&self) -> Option<(u64, PageRange)> {
         let images = &mut *self.0.lock();
-        while images.bytes > BYTES_MAX
+        while images.bytes > scaled(BYTES_MAX)
             && let Some((number, range)) = images.reads.pop_front()
         {
             let Some(file) = images.files.get(&range.inode) else {

@@ -253,6 +253,21 @@ impl BufPool {
         self.0.burst_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Calls `free_old` every 30 s.
+    pub fn free_old_until(&self, env: &crate::env::Env, mut end: crate::shutdown::ShutdownSignal) {
+        let (own, pool, period) = (
+            env.clone(),
+            self.clone(),
+            std::time::Duration::from_secs(30),
+        );
+        drop(env.spawn("old-buffers", async move {
+            while own.timeout(period, end.wait()).await.is_err() {
+                let pool = pool.clone();
+                own.blocking(move || pool.free_old()).await;
+            }
+        }));
+    }
+
     /// Frees the memory beyond the usual limit that was not used since the last call.
     pub fn free_old(&self) {
         let old = self.0.free.lock().take_old(self.0.idle_bytes_max);

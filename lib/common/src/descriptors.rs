@@ -1,4 +1,6 @@
-//! File descriptors: raising their limit, and recognizing when none is left.
+//! File descriptors: their limit, and sockets over which other users can send some.
+
+mod untrusted;
 
 use std::io;
 
@@ -6,6 +8,8 @@ use rustix::{
     io::Errno,
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
+
+pub use self::untrusted::{Untrusted, discard, peek};
 
 /// Raises the limit of open files to the maximum that the system allows this process. The default
 /// limit is low because of old programs.

@@ -17,6 +17,7 @@ mod io_threads;
 mod line_limit;
 mod mistake;
 mod polling;
+mod runtime;
 
 use std::{
     any::Any,
@@ -43,6 +44,7 @@ pub use self::{
     line_limit::{LineDecision, LineLimit},
     mistake::Mistake,
     polling::Polling,
+    runtime::{THREADS_VARIABLE, start_runtime, try_threads},
 };
 use crate::{counts::Count, sync::Mutex};
 

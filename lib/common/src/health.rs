@@ -12,7 +12,7 @@ use crate::env::Env;
 /// A process that needs longer than this for an answer counts as unhealthy.
 const LIMIT: Duration = Duration::from_secs(1);
 /// The maximum length of an answer.
-const ANSWER_BYTES_MAX: u64 = 64 * 1024;
+const ANSWER_BYTES_MAX: u64 = 4 << 20;
 
 /// The state that a process reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub enum Health {
 
 /// Requests `/healthz` at `address`.
 pub async fn ask(env: &Env, address: &str) -> Health {
-    match env.timeout(LIMIT, fetch(address)).await {
+    match env.timeout(LIMIT, fetch(address, "/healthz")).await {
         Err(_) => Health::Silent(format!("its admin port {address} does not answer in time")),
         Ok(Err(error)) => {
             Health::Silent(format!("its admin port {address} does not answer: {error}"))
@@ -36,9 +36,13 @@ pub async fn ask(env: &Env, address: &str) -> Health {
     }
 }
 
-async fn fetch(address: &str) -> std::io::Result<String> {
+/// The whole answer of an admin port to a request for `path`.
+///
+/// # Errors
+/// When the connection fails.
+pub async fn fetch(address: &str, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET /healthz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     stream

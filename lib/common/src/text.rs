@@ -93,6 +93,26 @@ pub fn transfer(transfer: &types::fileset::Transfer) -> String {
     format!("to {}: {state} {}", transfer.name, date(transfer.since_ns))
 }
 
+/// The bytes of a size such as `4MiB`, `2T` or `4096`. `None` if it is not one.
+pub fn parse_bytes(text: &str) -> Option<u64> {
+    let (number, unit) = split_unit(text)?;
+    let shift = match unit {
+        "" => 0,
+        "K" | "KiB" => 10,
+        "M" | "MiB" => 20,
+        "G" | "GiB" => 30,
+        "T" | "TiB" => 40,
+        _ => return None,
+    };
+    number.checked_mul(1 << shift)
+}
+
+/// The number at the start of a text, and the letters after it.
+pub fn split_unit(text: &str) -> Option<(u64, &str)> {
+    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    Some((digits.parse().ok()?, &text[digits.len()..]))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

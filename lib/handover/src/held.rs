@@ -15,7 +15,7 @@ use common::sync::Mutex;
 use crate::store::{Channel, Descriptors};
 
 /// The start of the names under which the holder keeps these sets.
-const PREFIX: &str = "held ";
+pub(crate) const PREFIX: &str = "held ";
 
 /// The numbered sets of descriptors that the holder keeps open for the next process.
 #[derive(Debug)]

@@ -144,7 +144,7 @@ impl LocalHolder {
     fn follow(&self, leader: &Channel) -> io::Result<()> {
         self.kept.state().copy.send(leader)?;
         let copy = Snapshot::receive(leader)?;
-        self.kept.state().copy = copy;
+        self.kept.state().copy.replace(copy);
         *self.leader.lock() = Some(leader.try_clone()?);
         let followed = loop {
             match leader.receive() {
@@ -315,7 +315,7 @@ impl Lead {
                 Ok(Some((_, copy))) => {
                     let mut state = member.kept.state();
                     if copy.version > state.copy.version {
-                        state.copy = copy;
+                        state.copy.replace(copy);
                     }
                 }
                 Ok(None) => {}

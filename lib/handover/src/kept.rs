@@ -13,13 +13,15 @@ use rustix::{
 };
 
 use crate::{
-    process,
+    held, process,
     records::FORMAT,
     store::{Channel, Descriptors, Message},
 };
 
 /// The name of the socket from the serving process, and of its pidfd.
 const PROCESS: &str = "process";
+/// The name of an empty set; see `note_written`.
+const WRITTEN: &str = "written";
 /// With the number of the format, this is the name of an empty set.
 const FORMAT_PREFIX: &str = "format ";
 
@@ -45,6 +47,24 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
+    fn forget(&mut self, name: &str) {
+        let set = self.descriptors.remove(name);
+        if name.starts_with(held::PREFIX) {
+            // These are the sockets of programs, and this may be their last copy.
+            set.into_iter()
+                .flatten()
+                .for_each(common::descriptors::discard);
+        }
+    }
+
+    /// Continues with the copy of another holder.
+    pub(crate) fn replace(&mut self, other: Self) {
+        let mut ended = Vec::from_iter(self.descriptors.keys().cloned());
+        ended.retain(|name| !other.descriptors.contains_key(name));
+        ended.iter().for_each(|name| self.forget(name));
+        *self = other;
+    }
+
     pub(crate) fn send(&self, holder: &Channel) -> io::Result<()> {
         holder.tell(&Message::Version(self.version))?;
         holder.hand_over(&self.descriptors)
@@ -97,6 +117,17 @@ impl Kept {
         self.is_empty() || self.has(&format!("{FORMAT_PREFIX}{FORMAT}"))
     }
 
+    /// Notes that the serving process has ended with all data written. Versions with another format
+    /// cannot find that out by themselves.
+    pub fn note_written(&self) {
+        self.apply(Message::Keep(WRITTEN.to_owned(), Vec::new()));
+    }
+
+    /// Whether `clear` would lose no data.
+    pub fn is_written(&self) -> bool {
+        self.is_empty() || self.has(WRITTEN)
+    }
+
     /// Closes all descriptors, also in the holders that copy this one.
     pub fn clear(&self) {
         let names = Vec::from_iter(self.state().copy.descriptors.keys().cloned());
@@ -115,7 +146,7 @@ impl Kept {
         state.copy.version += 1;
         match message {
             Message::Keep(name, set) => drop(state.copy.descriptors.insert(name, set)),
-            Message::Forget(name) => drop(state.copy.descriptors.remove(&name)),
+            Message::Forget(name) => state.copy.forget(&name),
             Message::Ready => state.is_served = true,
             Message::Refused(_) => state.is_served = false,
             Message::Begin | Message::Version(_) | Message::Wish(_) | Message::Lock(_) => {}
@@ -129,12 +160,17 @@ impl Kept {
     /// When the process has ended.
     pub fn begin_process(&self, pid: u32, channel: &Channel) -> io::Result<()> {
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
+        // Only other holders need this, and they check at their start that it is allowed.
+        let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty());
+        self.apply(Message::Forget(WRITTEN.to_owned()));
         self.apply(Message::Keep(
             format!("{FORMAT_PREFIX}{FORMAT}"),
             Vec::new(),
         ));
-        let both = vec![channel.try_clone()?.into(), process];
+        let both = [channel.try_clone()?.into()]
+            .into_iter()
+            .chain(process)
+            .collect();
         self.apply(Message::Keep(PROCESS.to_owned(), both));
         channel.hand_over(&self.state().copy.descriptors)
     }

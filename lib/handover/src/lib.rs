@@ -16,6 +16,7 @@ mod held;
 pub mod holders;
 mod kept;
 mod memory;
+pub mod mount_table;
 mod process;
 mod records;
 pub mod store;

@@ -40,8 +40,6 @@ const SMALLEST: usize = 128;
 const SIZES: usize = 12;
 /// The most unused records of a whole block that keep their memory.
 const WARM_BLOCKS: usize = 8;
-/// Every page has at least this size.
-const PAGE: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PENSHAND");
 const MAGIC_AT: usize = 0;
@@ -278,9 +276,10 @@ impl Memory {
         }
         drop(free);
         // Without the first page, which has the size of the record and its state.
-        let start = (slot.at - HEAD + PAGE) as u64;
+        let page = rustix::param::page_size();
+        let start = (slot.at - HEAD + page) as u64;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        if let Err(error) = fallocate(&self.file, flags, start, (BLOCK - PAGE) as u64) {
+        if let Err(error) = fallocate(&self.file, flags, start, (BLOCK - page) as u64) {
             tracing::debug!(%error, "unused memory stays allocated");
         }
         self.cold.lock().push(slot.at);
@@ -350,7 +349,7 @@ impl Area {
         };
         // The kernel could not write a request to missing pages if the process was killed at that
         // moment.
-        for byte in area.iter_mut().skip(16).step_by(PAGE) {
+        for byte in area.iter_mut().skip(16).step_by(rustix::param::page_size()) {
             // SAFETY: the pointer comes from a reference.
             unsafe { ptr::write_volatile(byte, 0) };
         }

@@ -19,9 +19,9 @@ const HEADER_VERSION: u8 = 1;
 
 /// The lowest version of the protocol that this release speaks. Both sides use the highest version
 /// that both know (protocol T4).
-pub(crate) const VERSION_MIN: u16 = 11;
+pub(crate) const VERSION_MIN: u16 = 12;
 /// The highest version of the protocol that this release speaks.
-pub(crate) const VERSION_MAX: u16 = 11;
+pub(crate) const VERSION_MAX: u16 = 12;
 
 /// Set on a Reply whose body is a `Status`.
 pub(crate) const FLAG_FAILED: u16 = 1;
@@ -346,7 +346,7 @@ pub(crate) fn body_checksum(body: &[u8]) -> u32 {
 /// Bytes of a Hello's body without a meeting.
 pub(crate) const HELLO_LENGTH: usize = 16;
 /// Bytes of a Hello's body with a meeting or the address of a queue pair.
-pub(crate) const HELLO_LENGTH_MAX: usize = 48;
+pub(crate) const HELLO_LENGTH_MAX: usize = 52;
 /// The value of byte 5 of a Hello that ends with the address of a queue pair.
 const WITH_RDMA: u8 = 1;
 
@@ -415,6 +415,21 @@ pub(crate) struct RdmaAddress {
     pub(crate) reads: u8,
     /// How many messages the other side may send before the sender has read some of them.
     pub(crate) messages: u8,
+    /// From a client: which of its addresses the server is to use. From a server: how many it has.
+    pub(crate) choice: u8,
+    /// Both sides use that of the server.
+    pub(crate) class: RdmaClass,
+}
+
+/// How switches treat the packets of a connection (protocol HS11).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RdmaClass {
+    /// On Ethernet, the DSCP times 4, plus the bits of ECN.
+    pub traffic_class: u8,
+    /// 0 to 15.
+    pub service_level: u8,
+    /// The partition of an InfiniBand network; 0 for the first one of each port.
+    pub partition_key: u16,
 }
 
 impl RdmaAddress {
@@ -425,6 +440,12 @@ impl RdmaAddress {
         bytes[20..24].copy_from_slice(&self.packet_sequence.to_le_bytes());
         bytes[24..26].copy_from_slice(&self.lid.to_le_bytes());
         bytes[26..30].copy_from_slice(&[self.mtu, self.protocol, self.reads, self.messages]);
+        bytes[30..32].copy_from_slice(&self.class.partition_key.to_le_bytes());
+        bytes[32..35].copy_from_slice(&[
+            self.class.traffic_class,
+            self.class.service_level,
+            self.choice,
+        ]);
         bytes
     }
 
@@ -433,7 +454,14 @@ impl RdmaAddress {
             return None;
         }
         let [mtu, protocol, reads, messages] = take(bytes, 26);
+        let [traffic_class, service_level, choice] = take(bytes, 32);
         Some(Self {
+            choice,
+            class: RdmaClass {
+                traffic_class,
+                service_level,
+                partition_key: u16::from_le_bytes(take(bytes, 30)),
+            },
             gid: take(bytes, 0),
             queue_pair: u32::from_le_bytes(take(bytes, 16)),
             packet_sequence: u32::from_le_bytes(take(bytes, 20)),
@@ -465,6 +493,8 @@ pub(crate) struct Hello {
     /// From a server, on a connection that has begun with TLS: whether both sides continue in plain
     /// text after this.
     pub(crate) ends_encryption: bool,
+    /// From a client: it has an RDMA card, also if it does not offer it now.
+    pub(crate) has_card: bool,
 }
 
 impl Hello {
@@ -473,12 +503,14 @@ impl Hello {
         bytes[0..2].copy_from_slice(&self.version_min.to_le_bytes());
         bytes[2..4].copy_from_slice(&self.version_max.to_le_bytes());
         bytes[4] = self.lane as u8;
+        bytes[7] = u8::from(self.has_card);
         bytes[6] = u8::from(self.ends_encryption);
         bytes[8..12].copy_from_slice(&self.outstanding_max.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.cluster.to_le_bytes());
         if let Some(Meeting { socket, secret }) = self.meeting {
             bytes.extend(socket.to_le_bytes());
             bytes.extend(secret.to_le_bytes());
+            bytes.resize(HELLO_LENGTH_MAX, 0);
         } else if let Some(address) = &self.rdma {
             bytes[5] = WITH_RDMA;
             bytes.extend(address.encode());
@@ -510,6 +542,7 @@ impl Hello {
             meeting: Meeting::decode(offer).filter(|_| !is_rdma),
             rdma: RdmaAddress::decode(offer).filter(|_| is_rdma),
             ends_encryption: bytes[6] != 0,
+            has_card: bytes[7] != 0,
         };
         if hello.version_min > hello.version_max {
             return Err(FrameError::Inconsistent {

@@ -41,6 +41,7 @@ pub use crate::{
         mem::{Gone, LinkFaults, LinkLimits, MemNetwork},
     },
     endpoint::{EncodedRequest, Endpoint, Parts, Reply},
+    frame::RdmaClass,
     rpc::{
         router::Router,
         server::{HANDLER_PANICKED, Handler, Incoming},

@@ -17,6 +17,8 @@ const PAYLOAD_BYTES: &str = "net_payload_bytes_total";
 /// Connections that were opened, by both sides, by transport: `tcp`, `shm` (shared memory) or
 /// `rdma`.
 const OPENED: &str = "net_connections_opened_total";
+/// Registrations of memory with an RDMA card. A steady load needs none.
+const REGISTRATIONS: &str = "net_rdma_registrations_total";
 /// Connections that ended, by reason.
 const CLOSED: &str = "net_connections_closed_total";
 /// Connections a server holds now.
@@ -73,6 +75,10 @@ pub(crate) fn call(method: &'static str, code: Option<types::status::StatusCode>
 
 pub(crate) fn failed_call(method: &'static str, code: types::status::StatusCode) {
     counter!(CALL_FAILURES, "method" => method, "code" => format!("{code:?}")).increment(1);
+}
+
+pub(crate) fn registered() {
+    counter!(REGISTRATIONS).increment(1);
 }
 
 pub(crate) fn pulled(bytes: usize) {

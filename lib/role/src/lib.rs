@@ -47,3 +47,6 @@ pub use crate::{
     starting::{Addresses, Starting},
     stored_map::StoredMap,
 };
+
+/// The most worker threads of a server that serves clients.
+pub const WORKERS_MAX: usize = 64;

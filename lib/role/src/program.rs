@@ -37,10 +37,8 @@ impl Failure {
 
 /// Reads the arguments and the configuration, and runs the server that `serve` starts.
 pub fn main<R: Role>(serve: Serve<R>) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime.map_err(|error| Failure::new("cannot start", &error));
+    let runtime =
+        common::env::start_runtime(crate::WORKERS_MAX).map_err(|error| Failure::new("", &error));
     match runtime.and_then(|runtime| runtime.block_on(run(serve))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure(code, message)) => {

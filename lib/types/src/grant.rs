@@ -130,6 +130,20 @@ impl Grant {
                 groups.retain(|gid| self.has_group(*gid));
                 Groups::Unprivileged(groups)
             }
+            Groups::Privileged(mut groups, mut privileges) => {
+                groups.retain(|gid| self.has_group(*gid));
+                privileges.users = privileges
+                    .users
+                    .intersection(&self.users.with(self.others.uid));
+                privileges.groups = privileges
+                    .groups
+                    .intersection(&self.groups.with(self.others.gid));
+                if self.has_user(claimed.uid) {
+                    Groups::Privileged(groups, privileges)
+                } else {
+                    Groups::Known(groups)
+                }
+            }
             Groups::CheckedByKernel | Groups::Among(_) => {
                 Groups::Among(self.groups.with(self.others.gid))
             }

@@ -173,6 +173,8 @@ kinds! {
     MemoryFull = "memory-full", Error;
     /// No scrub has read all of a disk for twice `scrub_days`.
     ScrubLate = "scrub-late", Warning;
+    /// A host uses TCP with a storage node, although both have an RDMA card.
+    RdmaUnused = "rdma-unused", Note;
 }
 
 impl Kind {

@@ -41,6 +41,20 @@ impl IdSet {
         Self(ranges)
     }
 
+    /// The ids that both sets have. Only the first ranges count of a set that has too many.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        let common = |own: &(u32, u32)| {
+            let (first, last) = *own;
+            other
+                .0
+                .iter()
+                .map(move |it| (first.max(it.0), last.min(it.1)))
+        };
+        let ranges = self.0.iter().take(RANGES_MAX).flat_map(common);
+        Self(ranges.filter(|(first, last)| first <= last).collect())
+    }
+
     /// The ids, range by range.
     pub fn ids(&self) -> impl Iterator<Item = u32> {
         self.0.iter().flat_map(|(first, last)| *first..=*last)
@@ -55,6 +69,12 @@ impl IdSet {
 impl From<RangeInclusive<u32>> for IdSet {
     fn from(range: RangeInclusive<u32>) -> Self {
         Self(vec![range.into_inner()])
+    }
+}
+
+impl FromIterator<RangeInclusive<u32>> for IdSet {
+    fn from_iter<T: IntoIterator<Item = RangeInclusive<u32>>>(ranges: T) -> Self {
+        Self(ranges.into_iter().map(RangeInclusive::into_inner).collect())
     }
 }
 

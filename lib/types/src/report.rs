@@ -98,6 +98,8 @@ pub struct ServerDetails {
     pub retransmitted: u64,
     /// The servers that it reaches only on some paths, each with the index of a failing one.
     pub failed_paths: Vec<(NodeId, u8)>,
+    /// The hosts that use TCP with this storage node, although both have an RDMA card.
+    pub clients_on_tcp: Vec<std::net::IpAddr>,
 }
 
 /// See `ServerDetails::quotas`.

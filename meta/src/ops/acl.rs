@@ -80,7 +80,7 @@ pub fn set(
                 FileKind::Directory => who.may_be_member(inode.gid),
                 _ => who.is_member(inode.gid),
             };
-            if !who.is_root() && !may_stay {
+            if !who.has_for_group(types::user::Privilege::KeepSetId, inode.gid) && !may_stay {
                 inode.mode &= !SET_GID;
             }
             inode.acls.access = acl.extended;

@@ -129,7 +129,6 @@ pub(crate) async fn give_name(
 /// Gives a name to a file or directory of a data set, which counts for no quota and no cache.
 pub(crate) fn give_imported_name(
     txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
     inode: &Inode,
     parent: InodeId,
     name: &str,
@@ -137,7 +136,6 @@ pub(crate) fn give_imported_name(
     assert!(inode.data_set.is_some());
     store::inode::store(txn, inode);
     store::dentry::store_unsaved(txn, parent, name.as_bytes(), &dentry_of(inode));
-    store::directory_times::raise(txn, parent, ctx.now_ns);
 }
 
 /// Removes a name. The caller looks after its inode.

@@ -14,7 +14,7 @@ use types::{
     id::InodeId,
     inode::{FileKind, Inode, InodeFlags, RareInode},
     rare::Rare,
-    user::Identity,
+    user::{Identity, Privilege},
 };
 
 use crate::error::MetaError;
@@ -165,7 +165,7 @@ pub fn check_remove_empty(
     }
     check_unprotected(directory)?;
     check_unprotected(victim)?;
-    let owner = who.is_root() || who.uid == directory.uid || who.uid == victim.uid;
+    let owner = who.uid == directory.uid || who.acts_as_owner(victim);
     if directory.mode & STICKY != 0 && !owner {
         return Err(MetaError::NotPermitted {
             reason: "the directory has the sticky bit, and neither it nor the file belongs to you",
@@ -213,7 +213,7 @@ pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: 
             mode |= SET_GID;
         }
     }
-    let outsider = !who.is_root() && !who.is_member(gid);
+    let outsider = !who.has_for_group(Privilege::KeepSetId, gid) && !who.is_member(gid);
     let runs_as_group = SET_GID | GROUP_EXECUTE;
     if kind == FileKind::File && outsider && mode & runs_as_group == runs_as_group {
         mode &= !SET_GID;
@@ -257,7 +257,7 @@ pub fn mode_after_write(who: &Identity, inode: &Inode) -> u32 {
 pub fn chmod(who: &Identity, inode: &Inode, gid: u32, mode: u32) -> Result<u32, MetaError> {
     check_owner(who, inode)?;
     let mut mode = mode & MODE_MASK;
-    if !who.is_root() && !who.may_be_member(gid) {
+    if !who.has_for_group(Privilege::KeepSetId, gid) && !who.may_be_member(gid) {
         mode &= !SET_GID;
     }
     Ok(mode)
@@ -274,7 +274,11 @@ pub fn check_chown(
     uid: Option<u32>,
     gid: Option<u32>,
 ) -> Result<(), MetaError> {
-    if who.is_root() || (uid.is_none() && gid.is_none()) {
+    let is_privileged = [inode.uid, uid.unwrap_or(inode.uid)]
+        .iter()
+        .all(|it| who.has(Privilege::ChangeOwner, *it))
+        && gid.is_none_or(|it| it == inode.gid || who.has_for_group(Privilege::ChangeOwner, it));
+    if is_privileged || (uid.is_none() && gid.is_none()) {
         return Ok(());
     }
     check_owner(who, inode)?;
@@ -296,7 +300,7 @@ pub fn check_chown(
 /// # Errors
 /// NotPermitted.
 pub fn check_owner(who: &Identity, inode: &Inode) -> Result<(), MetaError> {
-    if who.is_root() || who.uid == inode.uid {
+    if who.acts_as_owner(inode) {
         return Ok(());
     }
     Err(MetaError::NotPermitted {

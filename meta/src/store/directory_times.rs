@@ -32,17 +32,22 @@ pub fn clear(txn: &mut dyn Transaction, directory: InodeId) {
     txn.clear(&key(directory));
 }
 
+/// Reads the time without conflict.
+pub async fn load(txn: &mut dyn Transaction, directory: InodeId) -> Result<Option<u64>, MetaError> {
+    let key = key(directory);
+    let value = txn.get(&key, ReadMode::Snapshot).await?;
+    let bytes = value.map(|it| it.as_ref().try_into().map_err(|_| bad_key(&key)));
+    Ok(bytes.transpose()?.map(u64::from_le_bytes))
+}
+
 /// Returns the inode with its current times. Reads without conflict, and only for directories.
 pub async fn merge(txn: &mut dyn Transaction, mut inode: Inode) -> Result<Inode, MetaError> {
     if inode.kind() != FileKind::Directory {
         return Ok(inode);
     }
-    let key = key(inode.id);
-    let Some(value) = txn.get(&key, ReadMode::Snapshot).await? else {
+    let Some(changed_ns) = load(txn, inode.id).await? else {
         return Ok(inode);
     };
-    let bytes = value.as_ref().try_into().map_err(|_| bad_key(&key))?;
-    let changed_ns = u64::from_le_bytes(bytes);
     inode.times.mtime_ns = signed(changed_ns);
     inode.times.ctime_ns = inode.times.ctime_ns.max(changed_ns);
     Ok(inode)

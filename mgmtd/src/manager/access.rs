@@ -25,7 +25,6 @@ use types::{
 use super::{Manager, Memory, REPLY_TIME, operate};
 use crate::state::{
     access::manager_entry,
-    action::unused_node,
     cluster::Cluster,
     command::{Acted, Action, Asked},
 };
@@ -82,14 +81,13 @@ impl Manager {
             invited,
             grant,
         } = request;
-        let node = self.lead(|memory, cluster, now| {
+        self.lead(|memory, _, now| {
             if invited {
                 memory
                     .invitations
                     .retain(|_, made| now < *made + INVITATION_PERIOD);
                 memory.invitations.insert(key, now);
             }
-            node.or_else(|| role.node_kind().map(|_| unused_node(cluster)))
         })?;
         let name = match (name.is_empty(), node) {
             (true, Some(node)) => format!("{}-{node}", role.word()),
@@ -101,17 +99,23 @@ impl Manager {
             node,
             invited,
         };
-        let added = principal.clone();
         let action = match grant {
             Some(grant) => Action::AdmitLimited {
                 key,
                 principal,
                 grant,
             },
+            None if node.is_none() && role.node_kind().is_some() => {
+                Action::AdmitNumbered { key, principal }
+            }
             None => Action::Admit { key, principal },
         };
         match self.act(action, asked, deadline).await? {
-            Acted::Admitted => Ok(added),
+            Acted::Admitted => self
+                .lead(|_, cluster, _| cluster.access.principals.get(&key).cloned())?
+                .ok_or_else(|| {
+                    Status::new(StatusCode::Conflict, "the entry was removed meanwhile")
+                }),
             other => Err(operate::unexpected(&other)),
         }
     }

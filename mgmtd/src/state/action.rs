@@ -94,6 +94,9 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
         Action::SetGrant { name, grant } => access::set_grant(cluster, name, grant.as_ref()),
         Action::Join { invitation, key } => access::join(cluster, *invitation, *key),
         Action::Enter { invitation, key } => access::enter(cluster, *invitation, *key),
+        Action::AdmitNumbered { key, principal } => {
+            access::admit_numbered(cluster, *key, principal.clone())
+        }
         Action::Evict(clients) => Ok(access::evict(cluster, clients)),
         Action::Expel { name } => access::expel(cluster, name),
         Action::Encrypt(encryption) => policy::encrypt(cluster, *encryption),

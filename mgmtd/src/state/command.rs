@@ -228,6 +228,11 @@ pub(crate) enum Action {
     },
     /// Makes the servers refuse clients.
     Evict(Vec<ClientId>),
+    /// Like `Admit` for a server, which gets an unused node id, and a name if it has none.
+    AdmitNumbered {
+        key: PublicKey,
+        principal: Principal,
+    },
 }
 
 /// The result of an action that was carried out.

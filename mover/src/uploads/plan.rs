@@ -87,7 +87,7 @@ fn is_numbered(directory: &str) -> bool {
 }
 
 /// Whether a name is that of a marker. One `*` in a pattern stands for any text.
-fn is_marker(name: &str, more: &[String]) -> bool {
+pub(super) fn is_marker(name: &str, more: &[String]) -> bool {
     MARKERS
         .into_iter()
         .chain(more.iter().map(String::as_str))

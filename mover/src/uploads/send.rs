@@ -21,7 +21,7 @@ use types::{
 use super::Uploads;
 use crate::{
     answers::UploadedPart,
-    bucket::{Bucket, Failure, NewObject, PROBE, Present},
+    bucket::{Bucket, Failure, NewObject, PROBE, Part, Present},
 };
 
 /// Longer files are uploaded in parts of at least this size.
@@ -74,7 +74,8 @@ impl Outgoing<'_> {
     /// Whether it is uploaded in parts.
     fn is_long(&self) -> bool {
         let is_early = self.waits || self.before.partial.is_some();
-        self.inode.length() > if is_early { EARLY_BYTES } else { PART_BYTES }
+        self.content.is_none()
+            && self.inode.length() > if is_early { EARLY_BYTES } else { PART_BYTES }
     }
 }
 
@@ -528,6 +529,41 @@ impl Target<'_> {
             is_sending,
             ..before.clone()
         }
+    }
+
+    /// Whether `content` begins with the object that has this entity tag. Also true if there is no
+    /// such object, because an upload replaces no other one.
+    pub(super) async fn is_prefix(
+        &self,
+        key: &str,
+        etag: &str,
+        content: &[u8],
+    ) -> Result<bool, Status> {
+        let (set, key) = (self.upload.directory, &self.key_of(key));
+        let present = self
+            .bucket
+            .head(set, key)
+            .await?
+            .filter(|it| it.etag == etag);
+        let length = present.map_or(0, |it| it.length);
+        let mut rest = Some(content).filter(|_| length <= content.len() as u64);
+        if length > 0 && rest.is_some() {
+            let part = Part {
+                set,
+                key,
+                etag,
+                length,
+                range: 0..length,
+                version: None,
+                is_ahead: true,
+            };
+            self.bucket
+                .get(&part, |bytes| {
+                    rest = rest.and_then(|it| it.strip_prefix(bytes))
+                })
+                .await?;
+        }
+        Ok(rest.is_some())
     }
 
     /// Fails unless the bucket removes only the object that a request names by its entity tag

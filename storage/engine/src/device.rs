@@ -174,11 +174,10 @@ pub async fn open(env: &Env, dir: &Path, config: &EngineConfig) -> io::Result<Ar
     let files = Arc::new(files);
     let lock = last_writes(env, files.lock_dir(), config.hang_limit()).await?;
     if config.device == DeviceKind::Uring {
-        match UringDevice::new(env, files.clone(), depth) {
-            Ok(device) => {
-                device.hold_until_written(&lock);
-                return Ok(Arc::new(device));
-            }
+        // The writes of threads end with their process, so they need no such lock (protocol HS6).
+        let device = UringDevice::new(env, files.clone(), depth);
+        match device.and_then(|it| it.hold_until_written(&lock).map(|()| it)) {
+            Ok(device) => return Ok(Arc::new(device)),
             Err(error) => {
                 tracing::warn!(%error, dir = %dir.display(), "io_uring is not available; using threads for I/O");
             }

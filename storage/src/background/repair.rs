@@ -133,9 +133,20 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
     if !meta.exists {
         return Ok(());
     }
-    if chunk == ChunkId::HORIZON && view.chain.targets.len() == 1 {
+    let put_back = |content| put(target, &view, chunk, meta.commit_version, meta.tag, content);
+    if chunk == ChunkId::HORIZON {
         let known = target.forgotten.lock().horizon.clone();
-        return crate::serve::horizon::write(node, target, &known, deadline).await;
+        let content = node
+            .endpoint
+            .buffers()
+            .copy_from(&types::codec::encode(&known));
+        // Unlike a new version, this also works while another target syncs.
+        if Checksum::of(&content) == meta.checksum {
+            return put_back(content.freeze()).await;
+        }
+        if view.chain.targets.len() == 1 {
+            return crate::serve::horizon::write(node, target, &known, deadline).await;
+        }
     }
     let mut last = Status::new(StatusCode::ChunkCorrupt, "the chain has no other target");
     let mut others = view.chain.targets.clone();
@@ -148,7 +159,7 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
         };
         match fetch(node, &view, other.id, mode, &meta).await {
             Ok(content) => {
-                return put(target, &view, chunk, meta.commit_version, meta.tag, content).await;
+                return put_back(content).await;
             }
             Err(status) => last = status,
         }
@@ -164,15 +175,7 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
             "too few other members have the stripe",
         )
     };
-    put(
-        target,
-        &view,
-        chunk,
-        meta.commit_version,
-        meta.tag,
-        content.ok_or_else(gone)?,
-    )
-    .await
+    put_back(content.ok_or_else(gone)?).await
 }
 
 /// Whether a shard contradicts the others of its stripe (protocol EC9).

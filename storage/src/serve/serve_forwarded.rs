@@ -120,7 +120,8 @@ fn check_horizon(request: &ForwardRequest, payload: Option<&[u8]>) -> Result<(),
     let is_horizon = |bytes| codec::decode::<Horizon>(bytes).is_ok();
     if request.chunk == ChunkId::HORIZON
         && request.change.is_some()
-        && !payload.is_some_and(is_horizon)
+        && !(matches!(request.change, Some(Change::Replace { .. }))
+            && payload.is_some_and(is_horizon))
     {
         let why = "the chunk of the horizon takes only a whole horizon";
         return Err(Status::new(StatusCode::InvalidArgument, why).refused());

@@ -205,7 +205,10 @@ async fn the_only_copy_of_a_horizon_is_repaired_from_memory() {
             .await
             .unwrap()
     };
-    let found = damage().await.unwrap().into();
+    let (found, version) = (
+        damage().await.unwrap().into(),
+        target.forgotten.lock().version,
+    );
     cluster
         .node(1)
         .node
@@ -214,6 +217,8 @@ async fn the_only_copy_of_a_horizon_is_repaired_from_memory() {
         .wait("the repair", || !target.is_damaged(ChunkId::HORIZON))
         .await;
     assert_eq!(damage().await, None);
+    // A new version would have to wait for the resync of a drain, which waits for the repair.
+    assert_eq!(target.forgotten.lock().version, version);
     assert_eq!(
         cluster.write(1, of(11), 0, b"late").await.unwrap_err().code,
         StatusCode::Sealed

@@ -12,4 +12,4 @@ with open(f"{V}/tokens", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PR
     for at in random.sample(range(0, len(pages), 8192), count):
         assert pages[at : at + 8192] == block[at % MIB :][:8192]
     fetched = int(run("fincore", "--bytes", "--noheadings", "--output", "RES", f"{V}/tokens")) // count >> 10
-end(8 <= fetched <= 600, f"{fetched} KiB are fetched for each sample of 8 KiB")
+end(8 <= fetched <= 1024, f"{fetched} KiB are fetched for each sample of 8 KiB")

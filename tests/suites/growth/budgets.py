@@ -130,6 +130,8 @@ def little_memory():
         for number in range(1, number):
             (cluster.mount / str(number)).unlink()
         until("a healthy cluster", lambda: status().startswith("healthy"), pause=0.5)
+        # The metadata server refuses new files for up to 10 s after it has last seen a full disk.
+        until("a new file", lambda: subprocess.run(["touch", cluster.mount / "new"]).returncode == 0, limit=12, pause=0.5)
         put(cluster.mount / "new", (cluster.mount / "0").read_bytes())
 
 

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from plugin import EPHEMERAL, GIB, MIB, MULTI_NODE_READER_ONLY, Refused, capability, refused
+from plugin import EPHEMERAL, GIB, MIB, MULTI_NODE_READER_ONLY, SINGLE_NODE_SINGLE_WRITER, Refused, capability, refused
 from suite import PROGRAM, admin, fileset, run, seconds, until
 from world import Node, World, fails_with
 
@@ -63,6 +63,9 @@ def test_claims_are_made_from_snapshots_and_from_other_claims(world):
     refused("FAILED_PRECONDITION", "snapshot", csi.delete, "base")
     for missing in [{"snapshot": {"snapshot_id": id}} for id in ["base@two", "other@one", "base@..", "junk"]] + [{"volume": {"volume_id": "other"}}]:
         refused("NOT_FOUND", "", csi.create, "x", volume_content_source=missing)
+    csi.create("second")
+    refused("ALREADY_EXISTS", "base", csi.call, "CreateSnapshot", name="one", source_volume_id="second")
+    csi.delete("second")
     refused("NOT_FOUND", "other", csi.call, "CreateSnapshot", name="one", source_volume_id="other")
     refused(INVALID, "static", csi.call, "CreateSnapshot", name="one", source_volume_id="/data")
     for id in ["base@one", "base@one", "junk", "cloned@one"]:
@@ -99,6 +102,17 @@ def life(world, name, repeat):
     assert not os.path.lexists(target) and (claim / "file").exists()
     repeat(lambda: world.csi.delete(name))
     assert not claim.exists()
+
+
+def test_a_volume_for_a_single_pod_has_one_target(world):
+    node, single = world.node, {"volume_capability": capability(SINGLE_NODE_SINGLE_WRITER)}
+    world.csi.create("single")
+    for _ in range(2):
+        target = node.publish("single", **single)
+        node.csi.publish("single", target, **single)
+        refused("FAILED_PRECONDITION", "single pod", node.publish, "single", **single)
+        node.csi.unpublish("single", target)
+    world.csi.delete("single")
 
 
 def test_each_call_twice_in_a_row(world):

@@ -98,7 +98,7 @@ class Container:
         return pid if self.pod.spec.get("hostPID") else int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
     def execute(self, command):
-        return subprocess.run(["nsenter", f"--target={self.pid()}", "--mount", "--root", *command], env=self.environment(), capture_output=True, text=True)
+        return subprocess.run(["nsenter", f"--target={self.pid()}", "--mount", "--pid", "--root", *command], env=self.environment(), capture_output=True, text=True)
 
     def is_ready(self):
         probe = self.spec.get("readinessProbe", {})
@@ -205,9 +205,8 @@ class Pod:
             self.report("Running", all(container.is_ready() for container in self.containers.values()))
         except OSError:
             self.report("Running", False)
-        if registrar := self.sidecars.get("registrar"):
-            socket = self.root / option(registrar, "kubelet-registration-path")[1:]
-            assert socket.parent == self.socket_of(registrar).parent
+        if (first := self.spec["containers"][0]).get("command") == ["penstock-csi", "node"]:
+            socket = self.root / option(first, "endpoint").removeprefix("unix:///")
             if socket.exists() and (self.node, self.spec["containers"][0]["args"][1].split("=")[1]) not in self.kubelet.drivers:
                 driver = Plugin(socket)
                 assert driver.call("NodeGetInfo").node_id == self.node

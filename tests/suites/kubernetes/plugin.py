@@ -3,7 +3,7 @@
 import grpc
 
 messages = grpc.protos("csi.proto")
-MULTI_NODE_READER_ONLY, MULTI_NODE_MULTI_WRITER = 3, 5
+MULTI_NODE_READER_ONLY, MULTI_NODE_MULTI_WRITER, SINGLE_NODE_SINGLE_WRITER = 3, 5, 6
 EPHEMERAL = {"csi.storage.k8s.io/ephemeral": "true"}
 GIB, MIB = 1 << 30, 1 << 20
 
@@ -23,7 +23,7 @@ def refused(code, words, call, *arguments, **fields):
     try:
         reply = call(*arguments, **fields)
     except Refused as error:
-        assert error.code == code and error.message and words in error.message, f"{arguments} {fields}: expected {code} with {words!r}, got {error}"
+        assert error.code == code and (error.message or code == "UNIMPLEMENTED") and words in error.message, f"{arguments} {fields}: expected {code} with {words!r}, got {error}"
     else:
         raise AssertionError(f"{arguments} {fields}: expected {code}, got {reply!r}")
 

@@ -126,8 +126,8 @@ def test_the_old_pod_continues_if_the_new_one_fails(world):
     program = Program(world, node)
     removed = world.make_key("--tree", "/kubernetes", "--keep-root")
     admin("access", "remove", removed.stem)
-    # The first cannot connect. The second gets the lock, but no memory for its buffers.
-    for how in [{"key": removed}, {"prepare": "ulimit -f 1024"}]:
+    # The first cannot connect. The second gets the lock, but lacks its transport.
+    for how in [{"key": removed}, {"prepare": "export PENSTOCK_RDMA=off", "options": ["--transport", "rdma"]}]:
         new = node.start_mount(**how)
         assert new.process.wait(60) == 1 and not new.ready.exists() and "previous" in new.log.read_text(), new.log.read_text()
         settle(node, [program])
@@ -263,6 +263,11 @@ def test_another_format_waits_until_the_node_is_drained(world):
             (target / "file").write_text("kept")
         assert not node.mount.ready.exists()
         node.csi.unpublish("format", target)
+        if not has_old_pod:
+            node.mount.until_logged("start the previous version again")
+            node.mount.stop()
+            assert not node.mount.ready.exists()
+            node.mount = node.start_mount(other, options=["--discard-unwritten"])
         node.until_ready()
         assert (node.publish("format") / "file").read_text() == "kept"
         if has_old_pod:

@@ -78,17 +78,17 @@ class Node:
         self.start_driver()
         self.until_ready()
 
-    def start_mount(self, program=PROGRAM, key=None, prepare="true"):
+    def start_mount(self, program=PROGRAM, key=None, prepare="true", options=()):
         ready = Path(f"ready{next(NUMBERS)}").absolute()
         command = [program, "mount", self.directory / "mount", "--foreground", "--holders", self.directory / "holders"]
-        command += ["--ready-file", ready, "--cluster", key or self.key]
+        command += ["--ready-file", ready, "--cluster", key or self.key, *options]
         pod = Pod("mount", command, prepare=f"{PRIVATE_RUN} && mount --bind {self.directory}/rings /run/penstock && {prepare}")
         pod.ready = ready
         return pod
 
     def start_driver(self):
         command = [DRIVER, "node", "--endpoint", f"unix://{self.socket}", "--node-id", self.kubelet.name, "--directory", self.directory]
-        self.driver = Pod("node", [*command, "--rings-on-old-kernels", *self.options], ["--pid", "--net"])
+        self.driver = Pod("node", [*command, *self.options], ["--pid", "--net"])
         self.driver.until_logged("listening")
         self.csi = Plugin(self.socket)
 

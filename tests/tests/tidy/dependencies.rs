@@ -210,7 +210,7 @@ const CONFINED: [(&str, &[&str]); 9] = [
     ("io-uring", &["engine"]),
     ("object_store", &["mover"]),
     ("clap", &["cli", "csi"]),
-    ("bpfman-csi", &["csi"]),
+    ("tonic", &["csi"]),
     ("pyo3", &["python"]),
 ];
 

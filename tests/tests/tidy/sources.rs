@@ -3,7 +3,9 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 22] = [
+const UNSAFE_ALLOWED: [&str; 23] = [
+    // adjtimex(2).
+    "cli/src/doctor/host.rs",
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",

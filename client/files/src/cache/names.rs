@@ -7,7 +7,7 @@ use std::{
 };
 
 use client::{MetaLeases, Since};
-use common::{collect::shrink_sparse, sync::Mutex};
+use common::{collect::shrink_sparse, config::memory::scaled, sync::Mutex};
 use types::{
     dentry::{NAME_LENGTH_MAX, Name},
     fileset::SNAPSHOTS,
@@ -131,7 +131,7 @@ impl NameCache {
         since: Since,
     ) {
         let mut names = self.names.lock();
-        if names.count >= NAMES_MAX {
+        if names.count >= scaled(NAMES_MAX) {
             *names = Table::default();
         } else if names.count >= 2 * names.kept + SWEEP_AFTER {
             self.sweep(&mut names, directory);
@@ -218,7 +218,7 @@ impl NameCache {
             .collect();
         // All at once: if the table were emptied in between, names would seem to be missing.
         let names = &mut *self.names.lock();
-        if names.count + all.names.len() >= NAMES_MAX {
+        if names.count + all.names.len() >= scaled(NAMES_MAX) {
             *names = Table::default();
         }
         let known = names.directories.entry(directory).or_default();

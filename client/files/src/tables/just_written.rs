@@ -16,6 +16,7 @@ use std::{
 
 use common::{
     buf::{BufPool, RegisteredBuf},
+    config::memory::scaled,
     env::Instant,
     sync::Mutex,
 };
@@ -57,7 +58,7 @@ enum State {
 impl Table {
     fn trim(&mut self, now: Instant) {
         while let Some(&(written, oldest)) = self.by_age.first()
-            && (self.bytes > TOTAL_BYTES_MAX || written + AGE_MAX <= now)
+            && (self.bytes > scaled(TOTAL_BYTES_MAX) || written + AGE_MAX <= now)
         {
             self.remove(oldest);
         }

@@ -50,7 +50,7 @@ use std::{
 };
 
 use client::{Found, Requester, join};
-use common::{buf::RegisteredBuf, env::Instant, sync::Mutex};
+use common::{buf::RegisteredBuf, config::memory::scaled, env::Instant, sync::Mutex};
 use types::{id::InodeId, status::Status};
 
 use self::{
@@ -292,7 +292,7 @@ impl ReadAhead {
             table: Arc::new(Table {
                 files: Mutex::default(),
                 memory: Arc::default(),
-                memory_max: AtomicUsize::new(TOTAL_BYTES_MAX),
+                memory_max: AtomicUsize::new(scaled(TOTAL_BYTES_MAX)),
             }),
         }
     }

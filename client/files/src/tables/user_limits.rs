@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use common::{env::Instant, sync::Mutex};
+use common::{config::memory::scaled, env::Instant, sync::Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
@@ -93,8 +93,8 @@ impl UserLimits {
             metadata: Budget::for_each_user(max),
             storage: Budget::for_each_user(max),
             parked: Budget::for_each_user(PARKED_MAX),
-            data: Arc::new(Semaphore::new(DATA_BYTES_MAX / PAGE_BYTES)),
-            reads: Arc::new(Semaphore::new(READ_BYTES_MAX / PAGE_BYTES)),
+            data: Arc::new(Semaphore::new(scaled(DATA_BYTES_MAX).div_ceil(PAGE_BYTES))),
+            reads: Arc::new(Semaphore::new(scaled(READ_BYTES_MAX) / PAGE_BYTES)),
             own_reads: UserPermits::new(READ_BYTES_OWN / PAGE_BYTES),
             has_ended: AtomicBool::new(false),
         }
@@ -116,7 +116,7 @@ impl UserLimits {
 
     /// Waits for memory for `bytes` that a program writes.
     pub(crate) async fn memory(&self, bytes: usize) -> Permit {
-        Permit::of(self.data.clone(), pages(bytes, DATA_BYTES_MAX)).await
+        Permit::of(self.data.clone(), pages(bytes, scaled(DATA_BYTES_MAX))).await
     }
 
     /// Waits for memory for `bytes` that a program of this user reads.

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use common::{env::Env, private};
+use common::{descriptors::Untrusted, env::Env, private};
 use handover::{Handover, Kind};
 use ring::protocol::socket::refuse_descriptors;
 use rustix::{
@@ -44,7 +44,7 @@ pub enum Users {
 /// Accepts the connections of programs. The socket is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    socket: UnixListener,
+    socket: Untrusted<UnixListener>,
     pub(crate) path: PathBuf,
     users: Users,
     _left: Left,
@@ -68,17 +68,6 @@ fn directory(
 
 fn temporary(owner: u32) -> PathBuf {
     format!("/tmp/penstock-{owner}").into()
-}
-
-/// Which users may connect to a socket that may not be able to refuse descriptors. A program can
-/// send one whose closing never ends, and so stop the mount. Only programs that can end the mount
-/// anyway may have this chance.
-fn trusted(users: Users, refuses_descriptors: bool) -> Users {
-    if refuses_descriptors {
-        users
-    } else {
-        Users::Owner
-    }
 }
 
 fn new_socket() -> Result<OwnedFd, Errno> {
@@ -114,8 +103,8 @@ impl Listener {
             && let Some(socket) = earlier.files.pop()
         {
             return Ok(Self {
-                users: trusted(users, refuse_descriptors(&socket)),
-                socket: UnixListener::from_std(StdListener::from(socket))?,
+                users,
+                socket: UnixListener::from_std(StdListener::from(socket))?.into(),
                 path: earlier.content.path,
                 _left: earlier.left,
             });
@@ -151,13 +140,7 @@ impl Listener {
         let (path, unfinished) = (directory.join(name.clone() + SUFFIX), directory.join(name));
         let socket = new_socket()?;
         // Connections inherit this.
-        let refuses_descriptors = refuse_descriptors(&socket);
-        if !refuses_descriptors && users == Users::All {
-            tracing::warn!(
-                "only programs of root and of the user who mounts can use rings; for others, Linux 6.16 is needed"
-            );
-        }
-        let users = trusted(users, refuses_descriptors);
+        refuse_descriptors(&socket);
         bind(&socket, &SocketAddrUnix::new(&unfinished)?)?;
         let mode = match users {
             Users::All => 0o666,
@@ -168,7 +151,7 @@ impl Listener {
         // Before this, it would look like the socket of a killed mount.
         fs::rename(&unfinished, &path)?;
         Ok(Self {
-            socket: UnixListener::from_std(StdListener::from(socket))?,
+            socket: UnixListener::from_std(StdListener::from(socket))?.into(),
             path,
             users,
             _left: Left::default(),
@@ -176,9 +159,9 @@ impl Listener {
     }
 
     /// The next program that connects.
-    pub(crate) async fn accept(&self) -> io::Result<UnixStream> {
+    pub(crate) async fn accept(&self) -> io::Result<Untrusted<UnixStream>> {
         loop {
-            let (connection, _) = self.socket.accept().await?;
+            let connection = self.socket.accept().await?;
             let user = connection.peer_cred()?.uid();
             if self.users == Users::All || user == 0 || user == geteuid().as_raw() {
                 return Ok(connection);
@@ -206,12 +189,6 @@ mod tests {
         assert_eq!(path(5, Users::All), Path::new("/tmp/penstock-5"));
         let unset = directory(5, Users::Owner, |_| None);
         assert_eq!(unset, ("/tmp/penstock-5".into(), private::OWNER_ONLY));
-    }
-
-    #[test]
-    fn old_kernels_restrict_the_users() {
-        assert_eq!(trusted(Users::All, true), Users::All);
-        assert_eq!(trusted(Users::All, false), Users::Owner);
     }
 
     #[tokio::test]

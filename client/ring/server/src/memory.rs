@@ -33,8 +33,11 @@ const LARGE_BYTES: usize = 256 << 10;
 /// After small I/Os on one part in so many of a memory, all of its pages are unmapped. This looks
 /// at each page, which takes about a nanosecond.
 const SMALL_PARTS: u64 = 64;
+
 /// The size of the pages that small I/Os map.
-const PAGE_BYTES: u64 = 4096;
+fn page_bytes() -> u64 {
+    rustix::param::page_size() as u64
+}
 
 /// Memory that a program shares with the daemon for the data of its I/Os.
 #[derive(Debug)]
@@ -94,7 +97,7 @@ impl Pages {
             self.data.unmap(offset, length);
             return false;
         }
-        let bytes = (length as u64).next_multiple_of(PAGE_BYTES);
+        let bytes = (length as u64).next_multiple_of(page_bytes());
         let before = self.touched.fetch_add(bytes, Ordering::Relaxed);
         let limit = self.size / SMALL_PARTS;
         before <= limit && before + bytes > limit
@@ -322,8 +325,8 @@ mod tests {
         assert!(first.pages().mapped.is_some() && second.pages().mapped.is_none());
         let touched = || second.pages().touched.load(Ordering::Relaxed);
         for number in 0..4 {
-            assert_eq!(touched(), number * PAGE_BYTES);
-            second.write(number * PAGE_BYTES, b"bytes").unwrap();
+            assert_eq!(touched(), number * page_bytes());
+            second.write(number * page_bytes(), b"bytes").unwrap();
         }
         // One more than the limit.
         second.write(0, b"Bytes").unwrap();

@@ -1,7 +1,7 @@
 //! The daemon's side of the memory of a ring, and of the socket that wakes both sides.
 
 use std::{
-    pin::Pin,
+    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -9,15 +9,13 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use common::descriptors::{Untrusted, peek};
 use handover::HandoverRecord;
 use ring::protocol::{
     layout::{Request, RingMemory},
-    socket::{Waiting, send_message, wake},
+    socket::{Waiting, refuse_descriptors, send_message, wake},
 };
-use tokio::{
-    io::{AsyncRead as _, ReadBuf},
-    net::UnixStream,
-};
+use tokio::{io::Interest, net::UnixStream};
 
 use crate::{io::Finished, process::Process, records::IoRecord, stalls::UserStalls};
 
@@ -26,7 +24,9 @@ use crate::{io::Finished, process::Process, records::IoRecord, stalls::UserStall
 pub(crate) struct Queue {
     memory: RingMemory,
     stalls: Arc<UserStalls>,
-    socket: UnixStream,
+    socket: Untrusted<UnixStream>,
+    /// The kernel lets the program send descriptors to the socket.
+    must_peek: bool,
     entries: u32,
     /// How many requests were taken and completed since the start of the ring. Both overflow.
     taken: u32,
@@ -52,7 +52,8 @@ impl Queue {
         Self {
             memory,
             stalls,
-            socket,
+            must_peek: !refuse_descriptors(&socket),
+            socket: socket.into(),
             entries,
             taken: 0,
             completed: 0,
@@ -75,9 +76,9 @@ impl Queue {
     /// Lets the runtime of the caller handle the events of the socket. Otherwise they would come
     /// through another thread, which is only slower.
     pub(crate) fn move_here(&mut self) {
-        let copy = std::os::fd::AsFd::as_fd(&self.socket).try_clone_to_owned();
+        let copy = std::os::fd::AsFd::as_fd(&*self.socket).try_clone_to_owned();
         if let Ok(moved) = copy.and_then(|copy| UnixStream::from_std(copy.into())) {
-            self.socket = moved;
+            drop(std::mem::replace(&mut self.socket, moved.into()).into_inner());
         }
     }
 
@@ -117,7 +118,7 @@ impl Queue {
 
     /// Wakes the program. It looks again by itself whether there is something for it.
     pub(crate) fn wake(&self) {
-        let _closed = wake(&self.socket).is_err();
+        let _closed = wake(&*self.socket).is_err();
     }
 
     /// Tells the program for the end of which process it has to wait if the ring breaks. Returns
@@ -128,7 +129,7 @@ impl Queue {
             .and_then(Process::find);
         this.is_some_and(|this| {
             send_message(
-                &self.socket,
+                &*self.socket,
                 &[1; _],
                 &[this.descriptor()],
                 Waiting::Forbidden,
@@ -217,10 +218,28 @@ impl Queue {
 
     /// Ready with true after a wake-up, and with false when the program has closed the ring.
     pub(crate) fn poll_woken(&mut self, context: &mut Context<'_>) -> Poll<bool> {
-        let mut bytes = [0; 64];
-        let mut bytes = ReadBuf::new(&mut bytes);
-        let read = ready!(Pin::new(&mut self.socket).poll_read(context, &mut bytes));
-        Poll::Ready(read.is_ok() && !bytes.filled().is_empty())
+        let (mut bytes, mut taken) = ([0; 64], None);
+        while taken.is_none() {
+            if ready!(self.socket.poll_read_ready(context)).is_err() {
+                break;
+            }
+            let read = self.socket.try_io(Interest::READABLE, || {
+                let safe = if self.must_peek {
+                    peek(&*self.socket, &mut bytes)?
+                } else {
+                    bytes.len()
+                };
+                taken = Some(rustix::io::read(&*self.socket, &mut bytes[..safe])?);
+                // After a short read, this tells the runtime that the socket is empty.
+                (taken == Some(bytes.len()))
+                    .then_some(())
+                    .ok_or(io::ErrorKind::WouldBlock.into())
+            });
+            if read.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock) {
+                break;
+            }
+        }
+        Poll::Ready(taken > Some(0))
     }
 }
 

@@ -57,6 +57,8 @@ const RESERVED_PARTS: u64 = 32;
 pub(crate) struct Quotas {
     /// The memory of this machine.
     memory_bytes: u64,
+    /// The memory that this process may use.
+    own_bytes: u64,
     /// How many descriptors this process may have.
     descriptors: u64,
     /// The user who has mounted the file system.
@@ -74,6 +76,7 @@ impl Default for Quotas {
     fn default() -> Self {
         Self {
             memory_bytes: common::config::memory::machine_memory_bytes(),
+            own_bytes: common::config::memory::memory_bytes(),
             descriptors: getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX),
             owner: geteuid().as_raw(),
             used: Mutex::default(),
@@ -98,12 +101,13 @@ impl Quotas {
         match resource {
             Resource::Sessions => 8192.min(self.descriptors / 8),
             Resource::Rings | Resource::Memories => 16_384.min(self.descriptors / 8),
-            Resource::Ios => 16_384,
-            Resource::RingBytes => 2 << 30,
+            Resource::Ios => 16_384.min(self.own_bytes >> 17),
+            Resource::RingBytes => (2 << 30).min(self.own_bytes / 8),
             // The first user can register as much as the machine has.
             Resource::MemoryBytes => self.memory_bytes.saturating_mul(2),
-            Resource::MappedBytes => 2 << 30,
-            Resource::UnusedBytes => self.memory_bytes / 4,
+            // Only such memory can be registered with an RDMA card.
+            Resource::MappedBytes => (2 << 30).max(self.memory_bytes / 2),
+            Resource::UnusedBytes => self.own_bytes / 4,
             Resource::Openings => 64,
             Resource::Files => 1 << 20,
         }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use common::{
+    descriptors::{self, Untrusted},
     env::Env,
     shutdown::{Shutdown, ShutdownSignal},
     sync::Mutex,
@@ -24,7 +25,7 @@ use ring::{
     protocol::{
         layout::{Request, RingMemory, size_for},
         message::{Answer, Command, LENGTH, MemoryId, VERSION, encode_reply, number_of, numbered},
-        socket::{Waiting, peek_command, receive_command, refuse_descriptors, send_message},
+        socket::{Waiting, receive_command, send_message},
     },
 };
 use rustix::io::Errno;
@@ -96,7 +97,7 @@ fn about_memory(number: u32, size: u64) -> Answer {
 /// Serves a program until it ends, or `server_ended` is triggered.
 pub(crate) async fn serve(
     shared: Arc<RingSessions>,
-    connection: UnixStream,
+    connection: Untrusted<UnixStream>,
     server_ended: ShutdownSignal,
     alive: Alive,
 ) {
@@ -131,7 +132,7 @@ pub(crate) fn resume(
     let connection = socket
         .set_nonblocking(true)
         .and_then(|()| UnixStream::from_std(socket));
-    let connection = connection.ok()?;
+    let connection = Untrusted::from(connection.ok()?);
     let session = Session::new(
         shared.clone(),
         &connection,
@@ -141,6 +142,14 @@ pub(crate) fn resume(
     )?;
     let command = session.take_over(left);
     Some(async move { session.run(&connection, server_ended, command).await })
+}
+
+/// Copies the next command without taking it. `None` if anything else comes next.
+fn peek_command(connection: &UnixStream) -> Result<Option<[u8; LENGTH]>, Errno> {
+    // One byte more, so that a longer message is recognized.
+    let mut bytes = [0; LENGTH + 1];
+    let length = descriptors::peek(connection, &mut bytes)?;
+    Ok(bytes[..length].try_into().ok())
 }
 
 /// The next message, which stays in the socket. `None` when the program has closed the connection,
@@ -535,7 +544,8 @@ impl Session {
 /// The sockets of a ring. The second one is for the program.
 fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
     let (here, there) = StdStream::pair()?;
-    refuse_descriptors(&here);
+    // Linux 5.14 has no urgent bytes, but accepts this too.
+    rustix::net::sockopt::set_socket_oobinline(&here, true)?;
     here.set_nonblocking(true)?;
     Ok((UnixStream::from_std(here)?, there.into()))
 }

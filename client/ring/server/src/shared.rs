@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use common::{
+    config::memory::scaled,
     env::{IoThreads, LineDecision, LineLimit, Polling},
     sync::Mutex,
 };
@@ -44,7 +45,7 @@ impl RingSessions {
             files,
             polling,
             threads,
-            budget: Budget::shared(DATA_BYTES_MAX),
+            budget: Budget::shared(scaled(DATA_BYTES_MAX)),
             quotas: Arc::default(),
             stalls: Stalls::default(),
             memories: Arc::default(),

@@ -42,7 +42,7 @@ pub enum Waiting {
 ///
 /// The daemon never accepts any. But a discarded descriptor has to be closed, and closing a file
 /// can wait for a slow network connection, or for a file system that another program serves.
-/// Kernels before 6.16 do not support this: then it returns false.
+/// Kernels before 6.16 do not support this: then it returns false, and the daemon must peek.
 pub fn refuse_descriptors(socket: impl AsFd) -> bool {
     /// SO_PASSRIGHTS in `asm/socket.h`.
     const PASS_RIGHTS: libc::c_int = 83;
@@ -91,17 +91,6 @@ pub fn receive_command(socket: impl AsFd) -> Result<Option<[u8; LENGTH]>, Errno>
     // One byte more, so that a longer message is recognized.
     let mut bytes = [0; LENGTH + 1];
     let (_, length) = recv(socket, &mut bytes, RecvFlags::DONTWAIT)?;
-    content(&bytes, length)
-}
-
-/// The next command, without waiting and without taking it. As `receive_command`.
-///
-/// # Errors
-/// As `receive_command`.
-pub fn peek_command(socket: impl AsFd) -> Result<Option<[u8; LENGTH]>, Errno> {
-    let mut bytes = [0; LENGTH + 1];
-    let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
-    let (_, length) = recv(socket, &mut bytes, flags)?;
     content(&bytes, length)
 }
 

@@ -29,6 +29,9 @@ spec:
             - --holders={{ $directory }}/holders
             - --ready-file=/tmp/ready
             - --cluster=/etc/penstock/cluster.toml
+            {{- if .Values.mount.discardUnwritten }}
+            - --discard-unwritten
+            {{- end }}
             {{- with .Values.mount.options }}
             - -o
             - {{ quote . }}
@@ -48,7 +51,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 {{ include "penstock.metadata" (list . "node") }}
 spec:
-  # No surge, because the old registrar would remove the socket of the new one.
+  # No surge, because the old pod would remove the sockets of the new one.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 10%}}
   {{- include "penstock.pods" (list . "node") | nindent 2 }}
     spec:
@@ -61,30 +64,15 @@ spec:
           securityContext: {privileged: true}
           command: [penstock-csi, node]
           args:
-            - --endpoint=unix:///csi/csi.sock
+            - --endpoint=unix://{{ $directory }}/csi.sock
+            - --registry={{ .Values.kubeletDir }}/plugins_registry
             - --driver-name={{ .Values.driverName }}
             - --node-id=$(NODE)
             - --directory={{ $directory }}
-            {{- if .Values.ringsOnOldKernels }}
-            - --rings-on-old-kernels
-            {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           resources: {requests: {cpu: 10m, memory: 32Mi}}
           volumeMounts:
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
-            - {name: socket, mountPath: /csi}
-        - name: registrar
-          image: {{ .Values.sidecars.registrar | quote }}
-          {{- include "penstock.unprivileged" . | nindent 10 }}
-          args:
-            - --csi-address=/csi/csi.sock
-            - --kubelet-registration-path={{ $directory }}/socket/csi.sock
-          resources: {requests: {cpu: 10m, memory: 32Mi}}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
-            - {name: registration, mountPath: /registration}
       volumes:
         - {name: kubelet, hostPath: {path: {{ .Values.kubeletDir }}, type: Directory}}
-        - {name: socket, hostPath: {path: {{ $directory }}/socket, type: DirectoryOrCreate}}
-        - {name: registration, hostPath: {path: {{ .Values.kubeletDir }}/plugins_registry, type: Directory}}

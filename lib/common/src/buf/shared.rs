@@ -282,6 +282,8 @@ impl SharedRange {
         if !memory.is_own() {
             return None;
         }
+        // A mapping begins at the start of a page, which can have 64 KiB.
+        let bytes = bytes.max(rustix::param::page_size());
         let offset = memory.ranges.lock().take(bytes);
         let Some(offset) = offset else {
             if !memory.is_used_up.swap(true, Ordering::Relaxed) {

@@ -1,6 +1,26 @@
 //! How much memory this process may use.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, sync::OnceLock};
+
+/// About the sum of all limits that a client gives to [`scaled`].
+pub const FULL_BUDGET: u64 = 3 << 30;
+/// With a smaller budget, single requests would not fit into their limits.
+pub const BUDGET_MIN: u64 = 128 << 20;
+
+static BUDGET: OnceLock<u64> = OnceLock::new();
+
+/// Sets the memory for the buffers and caches of the client in this process, before it starts
+/// (protocol HS9). The default is half of [`memory_bytes`]. Returns the budget that applies.
+pub fn set_budget(bytes: Option<u64>) -> u64 {
+    let bytes = bytes.unwrap_or_else(|| memory_bytes() / 2);
+    *BUDGET.get_or_init(|| bytes.clamp(BUDGET_MIN, FULL_BUDGET))
+}
+
+/// Reduces a limit in proportion to the budget.
+pub fn scaled(limit: usize) -> usize {
+    let share = |budget| usize::try_from(limit as u64 * budget / FULL_BUDGET).ok();
+    BUDGET.get().and_then(share).unwrap_or(limit)
+}
 
 /// The memory of the machine.
 pub fn machine_memory_bytes() -> u64 {

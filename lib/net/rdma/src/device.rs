@@ -202,6 +202,45 @@ impl Context {
         (1..=count).map(|number| self.port(number)).collect()
     }
 
+    /// The position of a partition key in the table of a port. Its bit for full membership is
+    /// ignored.
+    pub fn partition_index(&self, port: u8, key: u16) -> Option<u16> {
+        let entry = |index: u16| {
+            let mut found = 0;
+            // SAFETY: both pointers are valid during the call.
+            let result = unsafe {
+                (self.functions.query_partition_key)(self.raw(), port, index.into(), &mut found)
+            };
+            (result == 0).then_some((index, u16::from_be(found)))
+        };
+        let mut table = (0..=u16::MAX).map_while(entry);
+        table.find(|it| it.1 << 1 == key << 1).map(|it| it.0)
+    }
+
+    /// Takes the asynchronous events that have arrived. Returns whether the device has failed or
+    /// was removed, so that it must be opened again.
+    pub fn take_failure(&self) -> bool {
+        // SAFETY: the context and its descriptor are valid as long as `self`.
+        unsafe {
+            libc::fcntl(
+                (*self.raw.as_ptr()).event_fd,
+                libc::F_SETFL,
+                libc::O_NONBLOCK,
+            )
+        };
+        let mut event = ffi::AsyncEvent::default();
+        // SAFETY: both pointers are valid during the call.
+        while unsafe { (self.functions.get_async_event)(self.raw(), &mut event) } == 0 {
+            // SAFETY: the library keeps the object of an event until this call.
+            unsafe { (self.functions.ack_async_event)(&mut event) };
+            tracing::debug!(device = self.name, event.kind, "event of an RDMA device");
+            if event.kind == ffi::EVENT_DEVICE_FATAL {
+                return true;
+            }
+        }
+        io::Error::last_os_error().kind() != io::ErrorKind::WouldBlock
+    }
+
     /// The number of interrupts that completion queues can be distributed over.
     pub fn completion_vectors(&self) -> u32 {
         // SAFETY: the context is valid as long as `self`, and the library never changes this field.

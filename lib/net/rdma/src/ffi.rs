@@ -37,9 +37,19 @@ pub(crate) struct Context {
     _device: *mut Device,
     pub(crate) operations: Operations,
     _command_fd: c_int,
-    _event_fd: c_int,
+    pub(crate) event_fd: c_int,
     pub(crate) completion_vectors: c_int,
 }
+
+/// `struct ibv_async_event`.
+#[repr(C)]
+#[derive(Default)]
+pub(crate) struct AsyncEvent {
+    _element: usize,
+    pub(crate) kind: c_int,
+}
+
+pub(crate) const EVENT_DEVICE_FATAL: c_int = 8;
 
 /// An entry of `Operations` that we do not use.
 type Unused = Option<unsafe extern "C" fn()>;
@@ -406,6 +416,9 @@ library::declare_functions! {
     free_device_list: c"ibv_free_device_list" c"IBVERBS_1.1" (*mut *mut Device) -> ();
     get_device_name: c"ibv_get_device_name" c"IBVERBS_1.1" (*mut Device) -> *const c_char;
     open_device: c"ibv_open_device" c"IBVERBS_1.1" (*mut Device) -> *mut Context;
+    get_async_event: c"ibv_get_async_event" c"IBVERBS_1.1" (*mut Context, *mut AsyncEvent) -> c_int;
+    ack_async_event: c"ibv_ack_async_event" c"IBVERBS_1.1" (*mut AsyncEvent) -> ();
+    query_partition_key: c"ibv_query_pkey" c"IBVERBS_1.1" (*mut Context, u8, c_int, *mut u16) -> c_int;
     close_device: c"ibv_close_device" c"IBVERBS_1.1" (*mut Context) -> c_int;
     query_device: c"ibv_query_device" c"IBVERBS_1.1" (*mut Context, *mut DeviceAttributes) -> c_int;
     query_port: c"ibv_query_port" c"IBVERBS_1.1" (*mut Context, u8, *mut PortAttributes) -> c_int;

@@ -88,6 +88,8 @@ pub struct Connection {
     pub traffic_class: u8,
     /// The priority in an InfiniBand network.
     pub service_level: u8,
+    /// See `Context::partition_index`.
+    pub partition_index: u16,
 }
 
 impl Connection {
@@ -107,6 +109,7 @@ impl Connection {
             incoming_reads: 1,
             traffic_class: 0,
             service_level: 0,
+            partition_index: 0,
         }
     }
 
@@ -228,6 +231,7 @@ impl QueuePair {
         let mut attributes = ffi::QueuePairAttributes::zeroed();
         attributes.state = ffi::STATE_READY_TO_RECEIVE;
         attributes.path_mtu = connection.path_mtu.code().into();
+        attributes.partition_key_index = connection.partition_index;
         attributes.peer_number = peer.queue_pair;
         attributes.receive_sequence = peer.packet_sequence;
         attributes.incoming_reads = connection.incoming_reads;
@@ -251,6 +255,7 @@ impl QueuePair {
             &mut attributes,
             ffi::SET_STATE
                 | ffi::SET_PATH
+                | ffi::SET_PARTITION_KEY_INDEX
                 | ffi::SET_PATH_MTU
                 | ffi::SET_PEER_NUMBER
                 | ffi::SET_RECEIVE_SEQUENCE

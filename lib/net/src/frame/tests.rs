@@ -53,6 +53,7 @@ fn a_hello_and_a_table_entry_have_the_bytes_of_docs_format_wire() {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        has_card: false,
     };
     let mut expected = vec![1, 0, 2, 0, 1, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0];
     assert_eq!(hello.encode(), expected);
@@ -65,7 +66,7 @@ fn a_hello_and_a_table_entry_have_the_bytes_of_docs_format_wire() {
         ..hello
     };
     expected.extend([2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-    expected.extend([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 3]);
+    expected.extend([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 3, 0, 0, 0, 0]);
     assert_eq!(hello.encode(), expected);
     assert_eq!(Hello::decode(&expected), Ok(hello));
     let hello = Hello {
@@ -79,13 +80,21 @@ fn a_hello_and_a_table_entry_have_the_bytes_of_docs_format_wire() {
             protocol: 2,
             reads: 16,
             messages: 28,
+            choice: 2,
+            class: RdmaClass {
+                traffic_class: 106,
+                service_level: 3,
+                partition_key: 0x8001,
+            },
         }),
         ..hello
     };
     expected.truncate(HELLO_LENGTH);
     expected[5] = 1;
     expected.extend([7; 16]);
-    expected.extend([4, 3, 2, 1, 5, 0, 0, 0, 7, 6, 5, 2, 16, 28, 0, 0]);
+    expected.extend([
+        4, 3, 2, 1, 5, 0, 0, 0, 7, 6, 5, 2, 16, 28, 1, 0x80, 106, 3, 2, 0,
+    ]);
     assert_eq!(hello.encode(), expected);
     assert_eq!(Hello::decode(&expected), Ok(hello));
     let entry = RemoteBuf::new(0x0102, 0x0304).encode();
@@ -107,6 +116,7 @@ fn the_highest_common_version_is_used() {
             meeting: None,
             rdma: None,
             ends_encryption: false,
+            has_card: false,
         };
         hello.agree()
     };

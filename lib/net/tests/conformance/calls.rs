@@ -14,8 +14,10 @@ pub(crate) async fn echo_returns_the_request(subject: Subject) {
     let address = fixture.serve(&server).await.address();
     for length in [0, 1, 63, 64, 4096, 100_000, 3_000_000] {
         let body: Vec<u8> = (0..length).map(|i: u32| i.to_le_bytes()[0]).collect();
-        let answer = fixture.ask::<Echo>(&client, &address, &body).await;
-        assert!(answer.as_ref() == Ok(&body), "{length} bytes");
+        // On an emulated processor, the largest one takes about 20 s.
+        let (who, deadline) = (caller(), fixture.deadline() + Duration::from_secs(60));
+        let answer = client.ask::<Echo>(&address, &who, &body, deadline).await;
+        assert!(answer.expect("an answer") == body, "{length} bytes");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::inode::Inode;
+use super::inode::{FileKind, Inode};
 use crate::id_set::IdSet;
 
 /// The user and groups whose permissions apply to a request (POSIX credentials(7)).
@@ -46,10 +46,38 @@ pub enum Groups {
     /// These groups, of a process with the user id 0 that lacks the privileges of the superuser, as
     /// in most containers (protocol HI4).
     Unprivileged(Vec<u32>),
+    /// These groups, of a process that is not the superuser but has some of its privileges.
+    Privileged(Vec<u32>, Box<Privileges>),
     /// Like `CheckedByKernel`, but they can only be among these groups. A server uses this for a
     /// client with a grant. It is never sent.
     #[serde(skip)]
     Among(IdSet),
+}
+
+/// A capability of Linux that concerns files, with its number (capabilities(7)).
+#[derive(Clone, Copy, Debug)]
+pub enum Privilege {
+    /// CAP_CHOWN: change the owner and the group.
+    ChangeOwner = 0,
+    /// CAP_DAC_OVERRIDE: read, write and search.
+    Override = 1,
+    /// CAP_DAC_READ_SEARCH: read and search.
+    Read = 2,
+    /// CAP_FOWNER: do what only the owner may.
+    Own = 3,
+    /// CAP_FSETID: keep the setgid bit.
+    KeepSetId = 4,
+}
+
+/// The capabilities of a process, and the ids of its user namespace (protocol HS21).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Privileges {
+    /// One bit for each [`Privilege`].
+    pub bits: u8,
+    /// They apply to the files of these users, and only these can become owners.
+    pub users: IdSet,
+    /// The groups that they can give to files.
+    pub groups: IdSet,
 }
 
 impl Default for Groups {
@@ -91,11 +119,46 @@ impl Identity {
         }
     }
 
+    /// Whether the user has a privilege for the files of `owner`. The superuser has all.
+    pub fn has(&self, privilege: Privilege, owner: u32) -> bool {
+        self.is_root()
+            || self
+                .privileges(privilege)
+                .is_some_and(|it| it.users.contains(owner))
+    }
+
+    /// Like `has`, for a change that gives rights to a group, or those of a group.
+    pub fn has_for_group(&self, privilege: Privilege, gid: u32) -> bool {
+        self.is_root()
+            || self
+                .privileges(privilege)
+                .is_some_and(|it| it.groups.contains(gid))
+    }
+
+    fn privileges(&self, needed: Privilege) -> Option<&Privileges> {
+        match &self.groups {
+            Groups::Privileged(_, it) if it.bits & (1 << needed as u8) != 0 => Some(it),
+            _ => None,
+        }
+    }
+
+    /// Whether the user may do what only the owner of an inode may.
+    pub fn acts_as_owner(&self, inode: &Inode) -> bool {
+        self.uid == inode.uid || self.has(Privilege::Own, inode.uid)
+    }
+
     /// Whether the mode and the ACL of an inode give the user all of the `wanted` rights: 4 to
     /// read, 2 to write, 1 to execute or search. This is the algorithm of acl(5). The superuser has
     /// all rights.
     pub fn may(&self, inode: &Inode, wanted: u32) -> bool {
-        if self.is_root() {
+        let readable = if inode.kind() == FileKind::Directory {
+            0o5
+        } else {
+            0o4
+        };
+        if self.has(Privilege::Override, inode.uid)
+            || wanted & !readable == 0 && self.has(Privilege::Read, inode.uid)
+        {
             return true;
         }
         let grants = |rights: u32| rights & wanted == wanted;
@@ -139,8 +202,15 @@ impl Identity {
 
     /// Whether the user is certainly a member of the group `gid`.
     pub fn is_member(&self, gid: u32) -> bool {
-        self.gid == gid
-            || matches!(&self.groups, Groups::Known(groups) | Groups::Unprivileged(groups) if groups.contains(&gid))
+        self.gid == gid || self.known_groups().contains(&gid)
+    }
+
+    /// The supplementary groups, as far as they are known.
+    pub fn known_groups(&self) -> &[u32] {
+        match &self.groups {
+            Groups::Known(it) | Groups::Unprivileged(it) | Groups::Privileged(it, _) => it,
+            Groups::CheckedByKernel | Groups::OfClient | Groups::Among(_) => &[],
+        }
     }
 
     /// Whether the user may be a member of the group `gid`. Use this only for permissions that the
@@ -149,7 +219,10 @@ impl Identity {
         let is_possible = match &self.groups {
             Groups::CheckedByKernel => true,
             Groups::Among(groups) => groups.contains(gid),
-            Groups::Known(_) | Groups::Unprivileged(_) | Groups::OfClient => false,
+            Groups::Known(_)
+            | Groups::Unprivileged(_)
+            | Groups::Privileged(..)
+            | Groups::OfClient => false,
         };
         is_possible || self.is_member(gid)
     }

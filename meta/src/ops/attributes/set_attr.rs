@@ -57,7 +57,17 @@ impl Operation for SetAttr {
             if change.length.is_some() && inode.data_set.is_some() {
                 permission::check_write(ctx.identity(), &inode)?;
             }
-            permission::check_mutable(&inode)?;
+            // The mode and the times are not part of an object.
+            let others = AttrChange {
+                mode: None,
+                atime: None,
+                mtime: None,
+                ..change.clone()
+            };
+            if !inode.is_replaceable() || inode.is_in_snapshot() || others != AttrChange::default()
+            {
+                permission::check_mutable(&inode)?;
+            }
             check_flags(&inode, change)?;
             // First, because the entry of a truncate in the garbage queue has this time.
             inode.attributes_changed(ctx.now_ns);
@@ -158,7 +168,7 @@ fn check_times(
     opened: bool,
 ) -> Result<(), MetaError> {
     let times = [change.atime, change.mtime];
-    if times.iter().all(Option::is_none) || who.is_root() || who.uid == inode.uid {
+    if times.iter().all(Option::is_none) || who.acts_as_owner(inode) {
         return Ok(());
     }
     let touched = times == [Some(SetTime::Now); 2];

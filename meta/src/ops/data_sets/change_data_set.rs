@@ -120,7 +120,8 @@ async fn publish(
     directory.nlink = 1;
     directory.times.changed(ctx.now_ns);
     counting::adopt(txn, &mut directory, &above).await?;
-    naming::give_imported_name(txn, ctx, &directory, set.parent, set.name());
+    naming::give_imported_name(txn, &directory, set.parent, set.name());
+    store::directory_times::raise(txn, set.parent, ctx.now_ns);
     store::subdirectories::count(txn, set.parent, 1);
     Ok(Ok(()))
 }

@@ -73,6 +73,7 @@ impl Operation for ImportObjects {
         for step in &steps {
             import.take(txn, step).await?;
         }
+        import.raise_times(txn).await?;
         if import.set != set {
             store::data_set::count_removed(txn, &import.set, import.removed_bytes).await?;
             store::data_set::store(txn, &import.set);
@@ -193,6 +194,8 @@ struct Import<'a> {
     /// The names in the directories that this page has created. The store need not be asked for
     /// others.
     new_names: BTreeMap<InodeId, BTreeSet<String>>,
+    /// For each directory, the time of the newest object that this page has added below it.
+    times: BTreeMap<InodeId, u64>,
     /// The number of files with a layout so far.
     laid_out: u64,
     /// The lengths of the files that were removed.
@@ -232,6 +235,7 @@ impl<'a> Import<'a> {
             ids: ctx.more_inodes.iter(),
             directories: BTreeMap::new(),
             new_names: BTreeMap::new(),
+            times: BTreeMap::new(),
             laid_out: 0,
             removed_bytes: 0,
         })
@@ -273,7 +277,7 @@ impl<'a> Import<'a> {
             Err(reason) => return Ok(Err(reason)),
         };
         if let Some(parent) = parent {
-            let name = last_name(key);
+            let (name, mut mode) = (last_name(key), self.set.options.mode);
             if let Some(present) = self.named(txn, parent, name).await? {
                 let is_ours = present.data_set == Some(self.set.directory);
                 if is_ours && present.kind() == FileKind::Directory {
@@ -283,6 +287,9 @@ impl<'a> Import<'a> {
                     return Ok(Err(LeftOut::NameTaken));
                 }
                 is_new = false;
+                if is_ours && present.mode != mode {
+                    mode = present.mode & 0o777;
+                }
                 if self.applies {
                     self.removed_bytes += present.length() * u64::from(is_ours);
                     let name = Name::new(parent, name.as_bytes());
@@ -292,7 +299,7 @@ impl<'a> Import<'a> {
                 }
             }
             if self.applies {
-                self.create(txn, step, parent)?;
+                self.create(txn, step, parent, mode)?;
             }
         }
         self.listing.added += u64::from(is_new);
@@ -326,6 +333,7 @@ impl<'a> Import<'a> {
         txn: &mut dyn Transaction,
         step: &Step<'_>,
         parent: InodeId,
+        mode: u32,
     ) -> Result<(), MetaError> {
         let object = step.object;
         let data = InodeData::File {
@@ -336,7 +344,7 @@ impl<'a> Import<'a> {
             holes: 0,
             written_by: WrittenBy::default(),
         };
-        let mut inode = self.new_inode(data, self.set.options.mode)?;
+        let mut inode = self.new_inode(data, mode)?;
         inode.id.0 |= InodeId::CACHED;
         inode.times.mtime_ns = object.modified_ns;
         inode.times.atime_ns = object.modified_ns;
@@ -348,6 +356,7 @@ impl<'a> Import<'a> {
         let source = source.to_attribute();
         store::xattr::store(txn, inode.id, SOURCE_ATTRIBUTE, &source);
         self.write_name(txn, parent, last_name(&object.key), &inode);
+        self.note_times(object);
         self.record(txn, step, inode.id, parent);
         if self.set.options.uploads {
             let seen = UploadedFile {
@@ -423,7 +432,7 @@ impl<'a> Import<'a> {
         name: &str,
         inode: &Inode,
     ) {
-        naming::give_imported_name(txn, self.ctx, inode, parent, name);
+        naming::give_imported_name(txn, inode, parent, name);
         store::server::counters::count(txn, self.ctx.node, 1);
         if let Some(names) = self.new_names.get_mut(&parent) {
             names.insert(name.to_owned());

@@ -36,6 +36,7 @@ impl Judge<'_> {
         self.failing_work();
         self.growth();
         self.threads();
+        self.rdma();
         self.quotas();
         self.filesets();
         self.releases();
@@ -278,6 +279,24 @@ impl Judge<'_> {
                 let remedy = "see its progress at /workers on the admin port of the node, and whether the disk is overloaded";
                 self.add(Kind::ScrubLate, subject, text, remedy);
             }
+        }
+    }
+
+    fn rdma(&mut self) {
+        let hosts = self
+            .facts
+            .details
+            .values()
+            .flat_map(|it| &it.clients_on_tcp);
+        let hosts = std::collections::BTreeSet::from_iter(hosts);
+        if !hosts.is_empty() {
+            let text = format!(
+                "these hosts have an RDMA card, but use TCP: {}",
+                some_of(hosts.iter().map(ToString::to_string))
+            );
+            let remedy =
+                "run `penstock doctor` there; its log or that of the storage nodes says why";
+            self.add(Kind::RdmaUnused, String::from("network"), text, remedy);
         }
     }
 

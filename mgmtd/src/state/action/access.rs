@@ -250,24 +250,38 @@ pub(crate) fn enter(
             "the key of this server was removed; start it with an empty directory".to_owned();
         return Err(refuse(StatusCode::Conflict, message));
     }
-    let node = unused_node(cluster);
-    let usual = format!("{}-{node}", role.word());
-    let name = match cluster.access.key_of(&usual) {
-        Some(_) => format!("{usual}-{:.8}", key.to_string()),
-        None => usual,
-    };
-    let (node, invited) = (Some(node), false);
-    admit(
+    let (name, node, invited) = (String::new(), None, false);
+    admit_numbered(
         cluster,
         key,
-        &Principal {
+        Principal {
             name,
             role,
             node,
             invited,
         },
-        None,
     )
+}
+
+/// Adds a server with an unused node id. If it has no name, it gets one.
+pub(crate) fn admit_numbered(
+    cluster: &mut Cluster,
+    key: PublicKey,
+    mut principal: Principal,
+) -> Result<(Change, Acted), Outcome> {
+    // A repeated request finds its entry.
+    let known = cluster.access.principals.get(&key).and_then(|it| it.node);
+    let node = *principal
+        .node
+        .insert(known.unwrap_or_else(|| unused_node(cluster)));
+    if principal.name.is_empty() {
+        let usual = format!("{}-{node}", principal.role.word());
+        principal.name = match cluster.access.key_of(&usual).filter(|it| *it != key) {
+            Some(_) => format!("{usual}-{:.8}", key.to_string()),
+            None => usual,
+        };
+    }
+    admit(cluster, key, &principal, None)
 }
 
 /// An id that no node has, and none that is about to join.

@@ -102,8 +102,11 @@ impl UringDevice {
 
     /// Keeps a file open, and thereby locked, until the kernel has completed all submitted
     /// operations, even if this process is killed.
-    pub(crate) fn hold_until_written(&self, file: &File) {
-        self.shared.ring.hold_until_written(file);
+    pub(crate) fn hold_until_written(&self, file: &File) -> io::Result<()> {
+        self.shared
+            .ring
+            .hold_until_written(file)
+            .inspect_err(|_| self.shared.close())
     }
 
     async fn blocking<T: Send + 'static>(
@@ -198,6 +201,14 @@ impl UringDevice {
         self.shared.ring.push([operation])?;
         done.await.map_err(|_| closed())?
     }
+}
+
+/// Finds out whether disks can use io_uring in this process.
+///
+/// # Errors
+/// Why they would use threads.
+pub fn try_io_uring() -> io::Result<()> {
+    Ring::new(1)?.hold_until_written(&File::open("/")?)
 }
 
 #[async_trait]

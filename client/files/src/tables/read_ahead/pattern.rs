@@ -25,9 +25,6 @@ use std::{cmp::Reverse, iter, ops::Range};
 
 /// The longest range that is fetched with one read: the longest request of the kernel.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
-/// What the kernel reads ahead with one request by default (protocol SP3).
-const WINDOW_BYTES: u64 = 512 << 10;
-
 /// The shortest range that a run fetches.
 const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// How many pieces are fetched ahead of a run, and how many reads ahead of a stride: at first, and
@@ -98,8 +95,8 @@ impl Run {
             longest: bytes,
             fetched_from: read.start,
             fetched_to: read.end,
-            phase: if bytes >= WINDOW_BYTES {
-                read.end % bytes.next_power_of_two().min(PIECE_BYTES)
+            phase: if bytes >= PIECE_BYTES {
+                read.end % PIECE_BYTES
             } else {
                 0
             },
@@ -146,7 +143,7 @@ impl Run {
             longest: self.longest.max(later.longest),
             fetched_from: self.fetched_from.min(later.fetched_from),
             fetched_to: self.fetched_to.max(later.fetched_to),
-            phase: if later.longest >= self.longest.clamp(WINDOW_BYTES, PIECE_BYTES) {
+            phase: if later.longest >= PIECE_BYTES {
                 later.phase
             } else {
                 self.phase
@@ -156,14 +153,7 @@ impl Run {
 
     /// How many bytes were read since this counts as a run.
     fn proven_bytes(&self) -> u64 {
-        // Loaders read tensors of a few megabytes in any order. What is fetched behind each one
-        // would be too old before its use.
-        let unit = if self.longest == WINDOW_BYTES {
-            PIECE_BYTES
-        } else {
-            self.longest
-        };
-        self.bytes.saturating_sub(BURST_READS * unit)
+        self.bytes.saturating_sub(BURST_READS * self.longest)
     }
 
     /// The next range to fetch, if it begins less than `window` bytes ahead.

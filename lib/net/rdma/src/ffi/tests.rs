@@ -173,6 +173,7 @@ fn constants() -> Vec<Fact> {
     let masks = [
         ("IBV_QP_STATE", SET_STATE),
         ("IBV_QP_ACCESS_FLAGS", SET_ACCESS),
+        ("IBV_EVENT_DEVICE_FATAL", super::EVENT_DEVICE_FATAL),
         ("IBV_QP_PKEY_INDEX", SET_PARTITION_KEY_INDEX),
         ("IBV_QP_PORT", SET_PORT),
         ("IBV_QP_AV", SET_PATH),

@@ -32,7 +32,7 @@ use crate::{
     protection::{Afterwards, Identified},
     transport::{
         ClientMemory, OwnMemory, WriteHalf,
-        rdma::{Path, RdmaError},
+        rdma::{Path, Rdma, RdmaError},
         shm::{self, PeerMemories},
         tcp, write_all,
     },
@@ -110,6 +110,7 @@ pub(super) fn client_hello(context: &Context, lane: Lane) -> Hello {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        has_card: context.rdma.as_ref().is_some_and(Rdma::has_cards),
     }
 }
 
@@ -260,11 +261,20 @@ pub(super) async fn greet_client(
         meeting: None,
         rdma: None,
         ends_encryption: prefers_plain && !encrypts_all,
+        has_card: false,
     };
     let key = begun.key();
     // RDMA cannot be encrypted.
     let path = path.filter(|_| !encrypts_all && (prefers_plain || key.is_none()));
     let greeted = answer_client(context, memories, begun, path, hello, answer).await?;
+    if let (Some(rdma), Some(path), true) = (&context.rdma, path, hello.has_card)
+        && (!offer::is_local(path) || rdma.is_used_within_host())
+    {
+        rdma.note_client(
+            path.peer,
+            greeted.memory.is_none().then(|| context.env.now()),
+        );
+    }
     let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
     Ok(Greeted {
         identified,
@@ -284,7 +294,7 @@ async fn answer_client(
     mut answer: Hello,
 ) -> Result<Greeted<Arc<dyn ClientMemory>>, CloseReason> {
     if let Some(meeting) = hello.meeting {
-        match shm::connect(meeting) {
+        match shm::connect(meeting, begun.key().is_some()) {
             // `begun` is open until this has ended.
             Ok(stream) => {
                 return local_socket::meet_client(context, memories, stream, hello, answer).await;
@@ -295,7 +305,7 @@ async fn answer_client(
             }
         }
     }
-    if let (Some(client), Some(path), Some(_)) = (hello.rdma, path, &context.rdma) {
+    if let (Some(client), Some(path), Some(rdma)) = (hello.rdma, path, &context.rdma) {
         match queue_pairs::answer(context, path, client, begun.seal()?).await {
             Ok(connected) => {
                 return queue_pairs::meet_client(context, begun, hello, answer, connected).await;
@@ -303,7 +313,10 @@ async fn answer_client(
             Err(RdmaError::Unused(_)) => {}
             Err(error) => {
                 offer::log_no_rdma(context, &error.to_string());
-                answer.rdma = Some(RdmaAddress::default());
+                answer.rdma = Some(RdmaAddress {
+                    choice: rdma.address_count(),
+                    ..RdmaAddress::default()
+                });
             }
         }
     }

@@ -45,7 +45,7 @@ pub(super) fn path(stream: &TcpStream) -> Option<Path> {
 }
 
 /// Whether the peer has an address of this host, in this network namespace.
-fn is_local(path: Path) -> bool {
+pub(super) fn is_local(path: Path) -> bool {
     path.local == path.peer || path.local.is_loopback() && path.peer.is_loopback()
 }
 

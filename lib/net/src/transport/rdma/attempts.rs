@@ -1,7 +1,7 @@
 //! When a client tries RDMA again with a server after it has failed. Until then it uses TCP.
 //!
-//! Each attempt uses the next address of this host. So a wrong address does not prevent the use of
-//! the others, and a call waits for one failed attempt at most.
+//! Each attempt uses the next pair of an address of this host and one of the server. So a wrong
+//! pair does not prevent the use of the others, and a call waits for one failed attempt at most.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,14 +10,18 @@ use common::env::Instant;
 /// The pause before the next address is tried.
 const NEXT_ADDRESS: Duration = Duration::from_secs(5);
 /// The pause after all addresses have failed.
-pub(super) const ALL_FAILED: Duration = Duration::from_secs(5 * 60);
+pub(super) const ALL_FAILED: Duration = Duration::from_secs(60);
 /// The most servers with failures. If there are more, all are forgotten, which only costs some
 /// attempts.
 const SERVERS_MAX: usize = 4096;
 
 /// The servers with which the last attempt has failed.
 #[derive(Debug, Default)]
-pub(super) struct Attempts(BTreeMap<String, Failures>);
+pub(super) struct Attempts {
+    servers: BTreeMap<String, Failures>,
+    /// The pair that has last worked after a failure. Other servers are probably cabled alike.
+    good: usize,
+}
 
 #[derive(Debug)]
 struct Failures {
@@ -39,8 +43,8 @@ impl Attempts {
         addresses: usize,
         now: Instant,
     ) -> Result<usize, Instant> {
-        let Some(failures) = self.0.get(server) else {
-            return Ok(0);
+        let Some(failures) = self.servers.get(server) else {
+            return Ok(self.good % addresses.max(1));
         };
         match failures.again_at {
             Some(again_at) if now < again_at => Err(again_at),
@@ -50,11 +54,11 @@ impl Attempts {
 
     /// Notes a failure. Returns the time of the next attempt.
     pub(super) fn failed(&mut self, server: &str, addresses: usize, now: Instant) -> Instant {
-        if self.0.len() >= SERVERS_MAX {
-            self.0.clear();
+        if self.servers.len() >= SERVERS_MAX {
+            self.servers.clear();
         }
-        let failures = self.0.entry(server.to_owned()).or_insert(Failures {
-            count: 0,
+        let failures = self.servers.entry(server.to_owned()).or_insert(Failures {
+            count: self.good,
             again_at: None,
         });
         match failures.again_at {
@@ -63,15 +67,20 @@ impl Attempts {
             _ => {}
         }
         failures.count += 1;
-        let is_last = failures.count.is_multiple_of(addresses.max(1));
+        let is_last = failures
+            .count
+            .abs_diff(self.good)
+            .is_multiple_of(addresses.max(1));
         let again_at = now + if is_last { ALL_FAILED } else { NEXT_ADDRESS };
         failures.again_at = Some(again_at);
         again_at
     }
 
     pub(super) fn succeeded(&mut self, server: &str) {
-        if let Some(failures) = self.0.get_mut(server) {
-            failures.again_at = None;
+        if let Some(failures) = self.servers.get_mut(server)
+            && failures.again_at.take().is_some()
+        {
+            self.good = failures.count;
         }
     }
 }
@@ -104,5 +113,6 @@ mod tests {
         assert_eq!(attempts.failed("a:1", 2, now), again_at, "counted once");
         attempts.succeeded("a:1");
         assert_eq!(attempts.next("a:1", 2, now), Ok(1), "this address works");
+        assert_eq!(attempts.next("c:1", 2, now), Ok(1), "others begin with it");
     }
 }

@@ -6,6 +6,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeMap,
     env, fmt, fs,
     net::IpAddr,
     sync::{
@@ -28,7 +29,10 @@ use super::{
     RdmaError,
     attempts::{ALL_FAILED, Attempts},
 };
-use crate::frame::RdmaAddress;
+use crate::{
+    frame::{RdmaAddress, RdmaClass},
+    metrics,
+};
 
 /// Limits RDMA to some devices, for example `mlx5_0,mlx5_1:1:3`: device, port and index of the GID.
 /// `off` disables it, and `within-host` uses it also between processes of this host, for tests.
@@ -39,6 +43,11 @@ const OFF: &str = "off";
 /// The state and the addresses of ports are read again after this time.
 const PORTS_PERIOD: Duration = Duration::from_secs(5);
 
+/// A card that could not register memory is used again after this time (protocol HS13).
+const FULL_PERIOD: Duration = Duration::from_secs(55);
+/// A client on TCP is named for this long. While it is busy, it connects again sooner.
+const ON_TCP_PERIOD: Duration = Duration::from_secs(150);
+const ON_TCP_MAX: usize = 64;
 /// Unused memory for messages that is kept. It serves 8 connections.
 const MESSAGE_POOL_BYTES: usize = 2 << 20;
 
@@ -60,7 +69,12 @@ pub struct Rdma(Arc<Inner>);
 
 struct Inner {
     is_used_within_host: bool,
-    cards: OnceLock<Result<Vec<Arc<Card>>, RdmaError>>,
+    class: OnceLock<RdmaClass>,
+    cards: OnceLock<Result<Vec<Mutex<Arc<Card>>>, RdmaError>>,
+    /// The most addresses that a server had for a connection.
+    server_addresses: AtomicUsize,
+    /// When clients that have a card have last connected without it.
+    on_tcp: Mutex<BTreeMap<IpAddr, Instant>>,
     /// How many addresses there were for the last connection.
     addresses: AtomicUsize,
     attempts: Mutex<Attempts>,
@@ -103,6 +117,10 @@ pub(crate) struct Candidate {
     pub(super) card: Arc<Card>,
     pub(super) port: Port,
     pub(super) gid: Gid,
+    /// See `RdmaAddress::choice`.
+    pub(super) choice: u8,
+    /// `None` at a client, which takes that of the server.
+    pub(super) class: Option<RdmaClass>,
 }
 
 impl fmt::Display for Candidate {
@@ -113,7 +131,9 @@ impl fmt::Display for Candidate {
 
 impl Candidate {
     fn address(&self) -> CardAddress {
-        let Self { card, port, gid } = self;
+        let Self {
+            card, port, gid, ..
+        } = self;
         CardAddress {
             name: format!("{}:{}:{}", card.name, port.number, gid.index),
             ip: gid.ip(),
@@ -127,6 +147,9 @@ impl Rdma {
         Self(Arc::new(Inner {
             is_used_within_host,
             cards: OnceLock::new(),
+            class: OnceLock::new(),
+            server_addresses: AtomicUsize::new(1),
+            on_tcp: Mutex::default(),
             addresses: AtomicUsize::new(1),
             attempts: Mutex::default(),
         }))
@@ -188,16 +211,58 @@ impl Rdma {
                 return Err(now + ALL_FAILED);
             }
         };
-        self.0.addresses.store(found.len(), Ordering::Relaxed);
-        let index = self.0.attempts.lock().next(server, found.len(), now)?;
-        Ok((index < found.len()).then(|| found.swap_remove(index)))
+        let count = found.len();
+        self.0.addresses.store(count, Ordering::Relaxed);
+        let pair = self.0.attempts.lock().next(server, self.pairs(), now)?;
+        Ok((count > 0).then(|| Candidate {
+            choice: u8::try_from(pair / count).unwrap_or_default(),
+            ..found.swap_remove(pair % count)
+        }))
+    }
+
+    /// How many pairs of addresses can be tried with a server (protocol HS12).
+    fn pairs(&self) -> usize {
+        self.0.addresses.load(Ordering::Relaxed) * self.0.server_addresses.load(Ordering::Relaxed)
+    }
+
+    /// How many addresses there were for the last connection.
+    pub(crate) fn address_count(&self) -> u8 {
+        u8::try_from(self.0.addresses.load(Ordering::Relaxed)).unwrap_or(u8::MAX)
+    }
+
+    pub(crate) fn note_server(&self, server: &RdmaAddress) {
+        self.0
+            .server_addresses
+            .fetch_max(server.choice.into(), Ordering::Relaxed);
+    }
+
+    /// Sets the class of all connections to this server. Only the first call counts.
+    pub fn set_class(&self, class: RdmaClass) {
+        self.0.class.get_or_init(|| class);
+    }
+
+    /// Notes that a client with a card has connected, and when, if it uses TCP.
+    pub(crate) fn note_client(&self, client: IpAddr, on_tcp_since: Option<Instant>) {
+        let mut on_tcp = self.0.on_tcp.lock();
+        on_tcp.remove(&client);
+        if self.has_cards() && on_tcp.len() < ON_TCP_MAX {
+            on_tcp.extend(on_tcp_since.map(|since| (client, since)));
+        }
+    }
+
+    /// The hosts that use TCP with this server, although both have a card.
+    pub fn clients_on_tcp(&self, now: Instant) -> Vec<IpAddr> {
+        let mut on_tcp = self.0.on_tcp.lock();
+        on_tcp.retain(|_, since| now < *since + ON_TCP_PERIOD);
+        on_tcp.keys().map(IpAddr::to_canonical).collect()
     }
 
     /// Notes that RDMA did not work with a server. Returns the time of the next attempt.
     pub(crate) fn failed(&self, env: &Env, server: &str) -> Instant {
-        let addresses = self.0.addresses.load(Ordering::Relaxed);
-        let mut attempts = self.0.attempts.lock();
-        attempts.failed(server, addresses, env.now())
+        self.0
+            .attempts
+            .lock()
+            .failed(server, self.pairs(), env.now())
     }
 
     /// Whether this host has cards that are used.
@@ -220,15 +285,18 @@ impl Rdma {
             .0
             .sorted(now, path, client.gid, Some(client.protocol))?;
         let none = "this host has no address for the protocol of the client";
-        found
-            .into_iter()
-            .next()
-            .ok_or_else(|| RdmaError::Card(none.into()))
+        self.0.addresses.store(found.len(), Ordering::Relaxed);
+        let chosen = found.iter().cycle().nth(client.choice.into());
+        Ok(Candidate {
+            choice: self.address_count(),
+            class: Some(self.0.class.get().copied().unwrap_or_default()),
+            ..chosen.ok_or_else(|| RdmaError::Card(none.into()))?.clone()
+        })
     }
 }
 
 impl Inner {
-    fn cards(&self) -> Result<&[Arc<Card>], RdmaError> {
+    fn cards(&self) -> Result<&[Mutex<Arc<Card>>], RdmaError> {
         let opened = self.cards.get_or_init(|| {
             let selection = env::var(SELECTION).ok();
             if selection.as_deref() == Some(OFF) {
@@ -249,6 +317,13 @@ impl Inner {
     fn candidates(&self, now: Instant) -> Result<Vec<Candidate>, RdmaError> {
         let (mut found, mut problems) = (Vec::new(), Vec::new());
         for card in self.cards()? {
+            let card = match Card::recover(&mut card.lock(), now) {
+                Ok(card) => card,
+                Err(error) => {
+                    problems.push(error.to_string());
+                    continue;
+                }
+            };
             if card.is_full() {
                 problems.push(format!("{} could not register memory", card.name));
                 continue;
@@ -279,6 +354,8 @@ impl Inner {
                     card: card.clone(),
                     port: port.clone(),
                     gid,
+                    choice: 0,
+                    class: None,
                 }));
             }
         }
@@ -302,16 +379,20 @@ impl Inner {
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         let interface = interfaces.iter().find(|it| it.ip() == local);
         // On InfiniBand, no GID has the address of the interface.
-        let has_interface = |card: &Card| {
+        let has_interface = |Candidate { card, port, .. }: &Candidate| {
             interface.is_some_and(|it| {
-                std::path::Path::new(&format!(
-                    "/sys/class/infiniband/{}/device/net/{}",
+                let path = format!(
+                    "/sys/class/infiniband/{}/device/net/{}/dev_port",
                     card.name, it.name
-                ))
-                .exists()
+                );
+                // The ports of a card can lead to different fabrics. This file counts them from 0.
+                fs::read_to_string(path).is_ok_and(|text| {
+                    port.link_layer != LinkLayer::InfiniBand
+                        || text.trim().parse().ok() == port.number.checked_sub(1)
+                })
             })
         };
-        let is_on_path = |it: &Candidate| it.gid.ip() == local || has_interface(&it.card);
+        let is_on_path = |it: &Candidate| it.gid.ip() == local || has_interface(it);
         let names_cards = env::var(SELECTION).is_ok_and(|it| !it.is_empty() && it != WITHIN_HOST);
         if !local.is_loopback() && !names_cards {
             found.retain(is_on_path);
@@ -416,12 +497,12 @@ impl Selected {
     }
 }
 
-fn open(selection: Option<&str>) -> Result<Vec<Arc<Card>>, rdma::Error> {
+fn open(selection: Option<&str>) -> Result<Vec<Mutex<Arc<Card>>>, rdma::Error> {
     let (mut cards, mut problem) = (Vec::new(), None);
     for device in rdma::devices()? {
         if let Some(selected) = Selected::of(&device.name, selection)? {
             let name = device.name.clone();
-            let opened = Card::open(device, selected);
+            let opened = Card::open(device.name, device.numa_node, selected);
             let opened = opened.and_then(|card| Ok((card.context.ports()?, card)));
             let (ports, card) = match opened {
                 Ok(opened) => opened,
@@ -438,7 +519,7 @@ fn open(selection: Option<&str>) -> Result<Vec<Arc<Card>>, rdma::Error> {
             });
             let gids: Vec<_> = gids.collect();
             tracing::info!(device = card.name, numa_node = ?card.numa_node, ?gids, "RDMA device");
-            cards.push(Arc::new(card));
+            cards.push(Mutex::new(Arc::new(card)));
         }
     }
     if let Some(problem) = problem.filter(|_| cards.is_empty()) {
@@ -467,16 +548,21 @@ pub(super) struct Card {
     /// It could not register memory. New connections do not use it, because their calls would fail
     /// or be slow.
     is_full: AtomicBool,
+    /// When a new connection has first found that.
+    full_since: Mutex<Option<Instant>>,
+    has_failed: AtomicBool,
 }
 
 impl Card {
-    fn open(device: rdma::Device, selected: Selected) -> Result<Self, rdma::Error> {
+    fn open(name: String, numa_node: Option<u32>, selected: Selected) -> Result<Self, rdma::Error> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let context = Context::open(&device.name)?;
+        let context = Context::open(&name)?;
         Ok(Self {
             id: NEXT.fetch_add(1, Ordering::Relaxed),
-            name: device.name,
-            numa_node: device.numa_node,
+            name,
+            numa_node,
+            full_since: Mutex::default(),
+            has_failed: AtomicBool::new(false),
             selected,
             domain: ProtectionDomain::new(&context)?,
             context,
@@ -484,6 +570,34 @@ impl Card {
             messages: BufPool::new(MESSAGE_POOL_BYTES),
             is_full: AtomicBool::new(false),
         })
+    }
+
+    /// Opens a card again that has failed, and lets a full one register memory again in time.
+    fn recover(card: &mut Arc<Self>, now: Instant) -> Result<Arc<Self>, rdma::Error> {
+        if card.has_failed.load(Ordering::Relaxed) || card.context.take_failure() {
+            card.has_failed.store(true, Ordering::Relaxed);
+            card.is_full.store(true, Ordering::Relaxed);
+            *card = Arc::new(Self::open(
+                card.name.clone(),
+                card.numa_node,
+                card.selected,
+            )?);
+            tracing::warn!(
+                device = card.name,
+                "opened an RDMA device again after its failure"
+            );
+        }
+        let mut since = card.full_since.lock();
+        if card.is_full() && now >= *since.get_or_insert(now) + FULL_PERIOD {
+            *since = None;
+            card.is_full.store(false, Ordering::Relaxed);
+        }
+        Ok(card.clone())
+    }
+
+    /// The access to memory for data. Nothing reads it before a later message has arrived.
+    fn data_access() -> Access {
+        Access::LOCAL_WRITE | Access::REMOTE_READ | Access::REMOTE_WRITE | Access::RELAXED_ORDERING
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -504,8 +618,7 @@ impl Card {
 
     /// The registration of memory for calls. Peers can access it.
     pub(super) fn region(&self, region: &RegionHandle<'_>) -> Result<Arc<MemoryRegion>, RdmaError> {
-        let remote = Access::REMOTE_READ | Access::REMOTE_WRITE;
-        self.register(region, Access::LOCAL_WRITE | remote)
+        self.register(region, Self::data_access())
     }
 
     /// The registration of the memory of a program, which servers may read and write. It is tried
@@ -523,7 +636,8 @@ impl Card {
         let registered = env.blocking(move || {
             let (region, _) = into.region()?;
             let Ok(registered) = region.registration(card.id, |owner| {
-                let access = Access::LOCAL_WRITE | Access::REMOTE_READ | Access::REMOTE_WRITE;
+                let access = Self::data_access();
+                metrics::registered();
                 // SAFETY: `owner` keeps the memory mapped, and its bytes may change at any time
                 // anyway.
                 let made = unsafe { MemoryRegion::register(&card.domain, region.start, region.length, access, owner) };
@@ -557,6 +671,7 @@ impl Card {
         access: Access,
     ) -> Result<Arc<MemoryRegion>, RdmaError> {
         let register = |owner| {
+            metrics::registered();
             // SAFETY: `owner` keeps the memory allocated. Peers write only to destinations of
             // calls. Nothing refers to their bytes until the peer has replied or its queue pair was
             // destroyed (see `queues` and `calls`).
@@ -567,7 +682,7 @@ impl Card {
         let registered = region.registration(self.id, register);
         Ok(registered.inspect_err(|error| {
             if !self.is_full.swap(true, Ordering::Relaxed) {
-                tracing::warn!(device = self.name, %error, "new connections do not use RDMA");
+                tracing::warn!(device = self.name, %error, "new connections use TCP for a minute");
             }
         })?)
     }

@@ -100,6 +100,8 @@ impl Prepared {
             },
             mtu: port.active_mtu.code(),
             protocol: protocol(gid.kind),
+            choice: self.candidate.choice,
+            class: self.candidate.class.unwrap_or_default(),
             reads: self.reads,
             messages: u8::try_from(MESSAGES).unwrap_or(u8::MAX),
         }
@@ -112,7 +114,21 @@ impl Prepared {
         peer: &RdmaAddress,
         seal: Option<Seal>,
     ) -> Result<Arc<RdmaSocket>, RdmaError> {
-        let Candidate { card, port, gid } = &self.candidate;
+        let Candidate {
+            card, port, gid, ..
+        } = &self.candidate;
+        let class = self.candidate.class.unwrap_or(peer.class);
+        let partition_index = match class.partition_key {
+            0 => 0,
+            key => card
+                .context
+                .partition_index(port.number, key)
+                .ok_or_else(|| {
+                    RdmaError::Card(
+                        format!("{} is not in the partition {key:#x}", self.candidate).into(),
+                    )
+                })?,
+        };
         let mtu = Mtu::of_code(peer.mtu).unwrap_or(Mtu::Bytes256);
         let endpoint = Endpoint {
             queue_pair: peer.queue_pair,
@@ -124,6 +140,9 @@ impl Prepared {
         let mtu = mtu.min(port.active_mtu);
         let connection = Connection {
             timeout: ACKNOWLEDGEMENT,
+            traffic_class: class.traffic_class,
+            service_level: class.service_level,
+            partition_index,
             // A READ would never end if a peer could forbid all of them.
             outgoing_reads: limits.outgoing_reads.min(peer.reads.max(1)),
             incoming_reads: self.reads,

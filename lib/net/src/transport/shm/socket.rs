@@ -18,7 +18,10 @@ use std::{
 };
 
 use async_trait::async_trait;
-use common::env::{Env, yield_to_ready_tasks};
+use common::{
+    descriptors::Untrusted,
+    env::{Env, yield_to_ready_tasks},
+};
 use rustix::{
     cmsg_space,
     net::{
@@ -48,9 +51,15 @@ fn name(meeting: Meeting) -> String {
     format!("penstock-{:032x}", meeting.socket)
 }
 
+/// The name of the server's end. Other users cannot guess it, and it is taken once they can see it.
+fn server_address(meeting: Meeting) -> io::Result<SocketAddrUnix> {
+    let name = format!("penstock-{}", blake3::hash(&meeting.secret.to_le_bytes()));
+    Ok(SocketAddrUnix::new_abstract_name(name.as_bytes())?)
+}
+
 /// The socket of a client. It is open only while the client connects.
 pub(crate) struct Listener {
-    socket: UnixListener,
+    socket: Untrusted<UnixListener>,
     pub(crate) meeting: Meeting,
 }
 
@@ -63,17 +72,21 @@ impl Listener {
         let socket = BlockingListener::bind_addr(&SocketAddr::from_abstract_name(name(meeting))?)?;
         socket.set_nonblocking(true)?;
         Ok(Self {
-            socket: UnixListener::from_std(socket)?,
+            socket: UnixListener::from_std(socket)?.into(),
             meeting,
         })
     }
 
     /// Waits for a process of the same user to connect. It may be another one than the server.
-    pub(crate) async fn accept(&self) -> io::Result<UnixStream> {
+    /// Root also accepts a server of another user if that has proved its key (protocol HS5).
+    pub(crate) async fn accept(&self, has_keys: bool) -> io::Result<UnixStream> {
+        let server = Some(server_address(self.meeting)?.into());
         loop {
-            let (stream, _) = self.socket.accept().await?;
-            if is_same_user(&stream)? {
-                return Ok(stream);
+            let stream = self.socket.accept().await?;
+            if is_same_user(&stream)?
+                || has_keys && geteuid().is_root() && rustix::net::getpeername(&*stream)? == server
+            {
+                return Ok(stream.into_inner());
             }
         }
     }
@@ -92,17 +105,18 @@ fn is_same_user(stream: &UnixStream) -> io::Result<bool> {
 /// refused.
 ///
 /// # Errors
-/// Also when the client belongs to another user.
-pub(crate) fn connect(meeting: Meeting) -> io::Result<UnixStream> {
+/// Also when the client belongs to another user, unless that is root and both sides have keys.
+pub(crate) fn connect(meeting: Meeting, has_keys: bool) -> io::Result<UnixStream> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     let address = SocketAddrUnix::new_abstract_name(name(meeting).as_bytes())?;
+    rustix::net::bind(&socket, &server_address(meeting)?)?;
     rustix::net::connect(&socket, &address)?;
-    let stream = UnixStream::from_std(BlockingStream::from(socket))?;
-    if !is_same_user(&stream)? {
-        return Err(io::Error::other("it belongs to another user"));
+    let stream = Untrusted::from(UnixStream::from_std(BlockingStream::from(socket))?);
+    if is_same_user(&stream)? || has_keys && stream.peer_cred()?.uid() == 0 {
+        return Ok(stream.into_inner());
     }
-    Ok(stream)
+    Err(io::Error::other("it belongs to another user"))
 }
 
 /// Passes the descriptor of the memory to the server.

@@ -37,10 +37,51 @@ impl Import<'_> {
             && self.applies
             && let Some(mut known) = store::object::load(txn, set, &object.key).await?
         {
+            self.note_times(object);
             known.etag.clone_from(&object.etag);
             store::object::store(txn, set, &object.key, &known);
         }
         Ok(directory.map(drop))
+    }
+
+    /// Gives the directories above an object its time, unless they have a later one. Jobs find
+    /// their newest checkpoint by these times.
+    pub(super) fn note_times(&mut self, object: &ListedObject) {
+        let time_ns = u64::try_from(object.modified_ns)
+            .unwrap_or_default()
+            .min(self.ctx.now_ns);
+        let keys = object
+            .key
+            .match_indices('/')
+            .map(|(slash, _)| &object.key[..=slash]);
+        let above = keys.filter_map(|key| self.directories.get(key)?.ok()?);
+        for directory in above.chain([self.set.directory]) {
+            let newest = self.times.entry(directory).or_default();
+            *newest = time_ns.max(*newest);
+        }
+    }
+
+    /// Stores these times. Each must change, because Python and others cache names until then.
+    pub(super) async fn raise_times(&self, txn: &mut dyn Transaction) -> Result<(), MetaError> {
+        let old = Vec::from_iter(
+            self.times
+                .keys()
+                .copied()
+                .filter(|it| !self.new_names.contains_key(it)),
+        );
+        kv::rehearse(txn, &old, |txn, it| {
+            Box::pin(store::directory_times::load(txn, *it))
+        })
+        .await;
+        for directory in old {
+            if let Some(before_ns) = store::directory_times::load(txn, directory).await? {
+                store::directory_times::raise(txn, directory, before_ns.saturating_add(1000));
+            }
+        }
+        for (directory, time_ns) in &self.times {
+            store::directory_times::raise(txn, *directory, *time_ns);
+        }
+        Ok(())
     }
 
     /// The directory with this key, which ends with `/` or is empty.

@@ -185,9 +185,10 @@ pub(super) struct Registered {
 
 impl Registered {
     pub(super) fn new(ring: &IoUring) -> Self {
+        // A sparse table would need Linux 5.19. With a low limit of open files, this fails.
         let files = ring
             .submitter()
-            .register_files_sparse(KEPT_FILE + 1)
+            .register_files(&[-1; KEPT_FILE as usize + 1])
             .is_ok();
         let regions = ring
             .submitter()
@@ -208,15 +209,16 @@ impl Registered {
     }
 
     /// Makes the ring hold a file for as long as the ring exists. If the process is killed, the
-    /// kernel frees the ring's table only after all its operations have ended. Kernels before 5.19
-    /// lack such a table and hold nothing.
-    pub(super) fn keep(&self, ring: &IoUring, file: &File) {
-        let kept = ring
-            .submitter()
-            .register_files_update(KEPT_FILE, &[file.as_raw_fd()]);
-        if let Err(error) = kept {
-            tracing::warn!(%error, "if this process is killed, the next one cannot detect when its last writes have ended");
+    /// kernel frees the ring's table only after all its operations have ended.
+    pub(super) fn keep(&self, ring: &IoUring, file: &File) -> io::Result<()> {
+        if self.files.is_none() {
+            return Err(io::Error::other(
+                "the kernel refuses to register files; is `ulimit -n` below 1024?",
+            ));
         }
+        ring.submitter()
+            .register_files_update(KEPT_FILE, &[file.as_raw_fd()])
+            .map(drop)
     }
 
     /// Releases the file of `keep`. No operation may be running.

@@ -314,9 +314,9 @@ impl Ring {
     }
 
     /// See `UringDevice::hold_until_written`.
-    pub(super) fn hold_until_written(&self, file: &File) {
+    pub(super) fn hold_until_written(&self, file: &File) -> io::Result<()> {
         let kernel = self.kernel.lock();
-        kernel.registered.keep(&kernel.ring, file);
+        kernel.registered.keep(&kernel.ring, file)
     }
 
     /// Submits operations, or leaves that to a thread that is submitting now or to a holder that

@@ -2,7 +2,7 @@
 //! client passes the memory of its buffers (`transport::shm`).
 //!
 //! 1. The Hello of the client names the socket and a secret.
-//! 2. The server connects to the socket, if the client belongs to the same user, and sends its
+//! 2. The server connects to the socket, if the client is root or its own user, and sends its
 //!    Hello there, with half of the secret. The client knows by this that it has met the server,
 //!    and not another process that found the socket.
 //! 3. The client passes its memory, and sends the other half. Otherwise a process that has taken
@@ -59,7 +59,7 @@ pub(super) async fn greet_server(
         // The server keeps the TCP connection open until the end of the meeting, so its end is not
         // seen first.
         biased;
-        stream = listener.accept() => {
+        stream = listener.accept(begun.key().is_some()) => {
             let meeting = async { meet_server(context, stream?, listener.meeting, memory).await };
             let met = context.env.timeout(MEETING_PERIOD, meeting).await;
             let met = met.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));

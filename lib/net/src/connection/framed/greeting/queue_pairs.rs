@@ -47,6 +47,9 @@ pub(super) async fn greet_server(
     };
     write_all(&*begun.socket, &hello_frame(&hello)).await?;
     let hello = read_server_hello(context, &mut begun.reader).await?;
+    if let (Some(rdma), Some(server)) = (&context.rdma, hello.rdma) {
+        rdma.note_server(&server);
+    }
     let Some(server) = hello.rdma.filter(|address| address.queue_pair > 0) else {
         context.env.blocking(move || drop(prepared)).await;
         if hello.rdma.is_some() {

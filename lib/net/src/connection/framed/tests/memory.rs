@@ -54,6 +54,7 @@ fn offer(meeting: Meeting) -> Vec<u8> {
         meeting: Some(meeting),
         rdma: None,
         ends_encryption: false,
+        has_card: false,
     })
 }
 
@@ -63,7 +64,7 @@ async fn meet(env: &Env, address: &str) -> (UnixStream, [u8; 8]) {
     let listener = shm::Listener::open(env).unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(&offer(listener.meeting)).await.unwrap();
-    let mut met = listener.accept().await.unwrap();
+    let mut met = listener.accept(false).await.unwrap();
     let mut answer = [0; HEADER_LENGTH + HELLO_LENGTH_MAX];
     met.read_exact(&mut answer).await.unwrap();
     let answer = Hello::decode(&answer[HEADER_LENGTH..]).unwrap();
@@ -270,7 +271,7 @@ async fn only_the_server_gets_the_memory_and_otherwise_the_client_uses_tcp() {
         stream.read_exact(&mut hello).await.unwrap();
         let mut hello = Hello::decode(&hello[HEADER_LENGTH..]).unwrap();
         let mut meeting = hello.meeting.unwrap();
-        let mut met = shm::connect(meeting).unwrap();
+        let mut met = shm::connect(meeting, false).unwrap();
         meeting.secret ^= 1 << 64;
         hello.meeting = Some(meeting.of_server());
         let greeting = greeting::hello_frame(&hello);

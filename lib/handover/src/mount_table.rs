@@ -9,44 +9,44 @@ use std::{
 
 /// The fields of a line in /proc/self/mountinfo that are used here.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct MountEntry {
+pub struct MountEntry {
     /// The number of its device, as `major:minor`.
-    pub(crate) device: String,
+    pub device: String,
     /// Where it is mounted.
-    pub(crate) point: PathBuf,
+    pub point: PathBuf,
     /// The file system's type, for example `fuse.penstock`.
-    pub(crate) kind: String,
-    /// The source, which is the name of the program for FUSE.
-    source: String,
+    pub kind: String,
+    /// The source, which is the cluster file for Penstock.
+    pub source: String,
+    /// The directory of the file system that is mounted there.
+    pub root: PathBuf,
     /// The user who has mounted it, for FUSE.
-    pub(crate) user: Option<u32>,
+    pub user: Option<u32>,
 }
 
 impl MountEntry {
     /// Whether it is a mount of Penstock.
-    pub(crate) fn is_penstock(&self) -> bool {
-        self.kind.starts_with("fuse")
-            && [&self.kind, &self.source]
-                .iter()
-                .any(|name| name.contains("penstock"))
+    pub fn is_penstock(&self) -> bool {
+        self.kind == "fuse.penstock"
     }
 
     /// Checks that a socket leads to a process of root or of the user who has mounted. Every user
     /// can make a socket with any name.
-    pub(crate) fn check_server(&self, socket: impl AsFd) -> anyhow::Result<()> {
+    pub fn check_server(&self, socket: impl AsFd) -> io::Result<()> {
         let owner = rustix::net::sockopt::socket_peercred(socket)?.uid;
-        anyhow::ensure!(
-            owner.is_root() || Some(owner.as_raw()) == self.user,
+        if owner.is_root() || Some(owner.as_raw()) == self.user {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
             "a process of user {} pretends to be that of {}",
             owner.as_raw(),
             self.point.display()
-        );
-        Ok(())
+        )))
     }
 
     /// Whether the same file system is mounted at another directory too, so that it outlives this
     /// mount.
-    pub(crate) fn has_other_mounts(&self) -> io::Result<bool> {
+    pub fn has_other_mounts(&self) -> io::Result<bool> {
         let same = all()?.into_iter().filter(|it| it.device == self.device);
         Ok(same.count() > 1)
     }
@@ -57,12 +57,12 @@ impl MountEntry {
 ///
 /// # Errors
 /// When the kernel's list cannot be read.
-pub(crate) fn mounted_at(point: &Path) -> io::Result<Option<MountEntry>> {
+pub fn mounted_at(point: &Path) -> io::Result<Option<MountEntry>> {
     Ok(all()?.into_iter().rfind(|entry| entry.point == point))
 }
 
 /// The mount point of Penstock that an absolute path lies in, if any.
-pub(crate) fn containing(path: &Path) -> io::Result<Option<PathBuf>> {
+pub fn containing(path: &Path) -> io::Result<Option<PathBuf>> {
     let nearest = all()?
         .into_iter()
         .filter(|it| path.starts_with(&it.point))
@@ -71,12 +71,16 @@ pub(crate) fn containing(path: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Whether a directory of the file system at `point` is mounted elsewhere too.
-pub(crate) fn is_bound_elsewhere(point: &Path) -> io::Result<bool> {
+pub fn is_bound_elsewhere(point: &Path) -> io::Result<bool> {
     mounted_at(point)?.map_or(Ok(false), |mounted| mounted.has_other_mounts())
 }
 
-fn all() -> io::Result<Vec<MountEntry>> {
-    Ok(parse(&std::fs::read_to_string("/proc/self/mountinfo")?))
+/// The whole mount table.
+pub fn all() -> io::Result<Vec<MountEntry>> {
+    // Any user can mount at a path that is not UTF-8.
+    Ok(parse(&String::from_utf8_lossy(&std::fs::read(
+        "/proc/self/mountinfo",
+    )?)))
 }
 
 /// Makes `path` absolute. Resolves symbolic links only in its parent, because the system returns
@@ -84,7 +88,7 @@ fn all() -> io::Result<Vec<MountEntry>> {
 ///
 /// # Errors
 /// When the parent does not exist.
-pub(crate) fn absolute(path: &Path) -> io::Result<PathBuf> {
+pub fn absolute(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
@@ -102,9 +106,10 @@ fn parse_line(line: &str) -> Option<MountEntry> {
     let (mut before, mut after) = (before.split(' '), after.split(' '));
     Some(MountEntry {
         device: before.nth(2)?.to_owned(),
-        point: PathBuf::from(unescape(before.nth(1)?)),
+        root: PathBuf::from(unescape(before.next()?)),
+        point: PathBuf::from(unescape(before.next()?)),
         kind: after.next()?.to_owned(),
-        source: after.next()?.to_owned(),
+        source: unescape(after.next()?),
         user: after.next().and_then(|options| {
             let mut options = options.split(',');
             options.find_map(|option| option.strip_prefix("user_id=")?.parse().ok())

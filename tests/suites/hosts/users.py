@@ -1,0 +1,146 @@
+"""What users and operators do (protocol HS5, HS18, HS19, HS21, DS28)."""
+
+import json
+import os
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from subprocess import DEVNULL, Popen
+
+from aging import Measured
+from machine import Mount, as_user, attempt
+from suite import PROGRAM, admin, penstock, run, status, until
+
+
+def capabilities_within_the_grant():
+    with Measured("--storage", "1") as cluster:
+        for owner in 0, 1001, 3000:
+            run("install", "-m", "600", "-o", owner, "-g", 3000, "/etc/passwd", cluster.mount / str(owner))
+        penstock("admin", "access", "create", "team", "team.toml", "--users", "1000-1999", "--groups", "1000-1999")
+        checked, unchecked = (Mount("--cluster", "team.toml", "-o", it) for it in ("default_permissions", "nodefault_permissions"))
+
+        def works(capability, script, user=1000, mount=checked):
+            flags = [f"--{kind}-caps=+{capability}" for kind in ("inh", "ambient")]
+            return attempt(*as_user(user, *flags), "sh", "-ec", f"cd {mount.point}; {script}")[0] == 0
+
+        assert works("dac_read_search", "cat 1001") and not works("dac_read_search", "echo >>1001")
+        assert not works("dac_read_search", "cat 1001", user=2000) and not works("dac_read_search", "cat 1001", mount=unchecked)
+        for foreign in 0, 3000:
+            assert not works("dac_override", f"cat {foreign}") and not works("fowner", f"chmod 4777 {foreign}")
+            assert not any(works("chown", f"chown {it}") for it in (f"1000 {foreign}", f"{foreign} 1001", f":{foreign + 1} 1001"))
+        assert works("fowner,+fsetid", "chmod 2755 1001") and (cluster.mount / "1001").stat().st_mode & 0o7777 == 0o755
+        assert works("chown", "chown 1002:1002 1001")
+        checked.end(), unchecked.end()
+
+
+def admins_at_once():
+    def at_once(line, count=16):
+        with ThreadPoolExecutor(16) as pool:
+            return list(pool.map(lambda it: attempt(PROGRAM, *line.format(it).split(), limit=120), range(count)))
+
+    def all_succeed(*lines):
+        for line in lines:
+            assert not (failed := [said for code, said in at_once(line) if code]), f"{line}: {failed}"
+
+    with Measured("--storage", "4", "--bucket", "--mgmtd", "3") as cluster:
+        invited = [json.loads(said) for _, said in at_once("admin access invite storage --json", 64)]
+        assert len({it["name"] for it in invited}) == len({it["node"] for it in invited}) == 64
+        for number in range(16):
+            (cluster.mount / f"d{number}").mkdir()
+            (cluster.dir / f"bucket/{number}").mkdir()
+            (cluster.dir / f"bucket/{number}/object").write_text("content")
+        lists = [f"{noun} list" for noun in "node client job target chain table manager config upgrade access tree disk dataset".split()]
+        changes = """access invite meta; access invite mgmtd; access invite mover; access invite client --name c{0}; access create k{0} k{0}.toml
+            access remove k{0}; config set storage.resync_percent 30; config unset storage.resync_percent; tree create /t{0}; tree remove /t{0}
+            dataset add s3://local/{0} /s{0}; dataset refresh /s{0}; dataset load /s{0}; dataset evict /s{0}; dataset remove /s{0}
+            job pause; job resume; rebalance; upgrade finish; events"""
+        # A server allows only four readers of the whole namespace.
+        for line in "admin check", "admin backup create backup{0}":
+            failed = [said for code, said in at_once(line) if code]
+            assert len(failed) <= 12 and all("4 backups are being made" in it for it in failed), failed
+        all_succeed("fileset set /d{0} --max-files 100")
+        all_succeed(*(f"admin {it}" for it in [*re.split("[;\n]", changes), "file remove-tree /d{0}", *lists]))
+
+
+def logs_are_uploaded():
+    with Measured("--storage", "1", "--bucket", mover=dict(upload_after_s=1, upload_logs_s=2)) as cluster:
+        bucket, top = cluster.dir / "bucket/run", cluster.mount / "run"
+        bucket.mkdir()
+        for name in "continued", "restarted", "removed":
+            (bucket / name).write_text("first run\n")
+        penstock("admin", "dataset", "add", "s3://local/run", "/run", "--upload")
+        (top / "step-1").mkdir()
+        modes = {"new": "a", "continued": "a", "restarted": "w", "database": "w", "latest": "a", "model.tmp": "a", "step-1/shard": "a"}
+        files = {name: open(top / name, mode) for name, mode in modes.items()}
+
+        def write_until(what, look):
+            def write():
+                files["database"].seek(0)
+                for file in files.values():
+                    print(time.time(), file=file, flush=True)
+                    os.fsync(file)
+                with open(top / "reopened", "a") as file:
+                    file.write("line\n")
+
+            until(what, lambda: write() or look(), pause=0.2)
+
+        uploaded = lambda name: (bucket / name).read_text() if (bucket / name).exists() else ""
+        write_until("the first lines", lambda: True)
+        (top / "removed").unlink()
+        for _ in range(2):
+            written = {name: (top / name).read_text() for name in ("new", "continued", "reopened")}
+            write_until("the logs", lambda: all(uploaded(name).startswith(text) for name, text in written.items()))
+            penstock("admin", "dataset", "refresh", "/run")
+        write_until("the names of the others", lambda: "not only appended to" in status())
+        assert [uploaded(it) for it in ("restarted", "removed", "database", "latest", "model.tmp", "step-1/shard")] == ["first run\n"] * 2 + [""] * 4
+        for file in files.values():
+            file.close()
+        until("all files", lambda: all(uploaded(it) == (top / it).read_text() for it in files) and not uploaded("removed"), pause=0.5)
+
+
+def servers_of_another_user():
+    with Measured("--storage", "1") as cluster:
+        cluster.dev("down")
+        run("chown", "-R", 4002, cluster.dir)
+        servers = [Popen([*as_user(4002), "./penstock", it, "--config", cluster.dir / f"{it}-1/config.toml"], stderr=DEVNULL) for it in ("mgmtd", "meta", "storage")]
+        for user, transport in (0, "shm"), (4003, "tcp"):
+            run("install", "-m", "600", "-o", user, cluster.file, f"{user}.toml")
+            doctor = [*as_user(user), "./penstock", "doctor", "--cluster", f"{user}.toml"]
+            assert until("the storage node", lambda: re.search(r"ok +storage.* over (\w+)", attempt(*doctor)[1]))[1] == transport
+        for server in servers:
+            server.kill(), server.wait()
+        run("chown", "-R", 0, cluster.dir)
+
+
+def doctor_names_a_slow_node():
+    with Measured("--storage", "4", "--replicas", "2", "--transport", "tcp") as cluster:
+        node = next(it for it in admin("node", "list") if it["kind"] == "storage")
+        port = re.search(r"127\.0\.0\.1:(\d+)", node["addresses"][0])[1]
+        run("sh", "-ec", f"""tc qdisc add dev lo root handle 1: htb; tc class add dev lo parent 1: classid 1:1 htb rate 50mbit
+            tc filter add dev lo parent 1: u32 match ip dport {port} 0xffff flowid 1:1""")
+        found = {it["check"]: it for it in json.loads(penstock("doctor", "--json", "--accept", cluster.mount, "--seconds", 10, "--disk", "."))}
+        run("tc", "qdisc", "delete", "dev", "lo", "root")
+        assert found["I/O"]["verdict"] == found["O_DIRECT"]["verdict"] == "ok"
+        assert re.findall(r"node (\d+)", found["slow nodes"]["found"]) == [str(node["id"])], found["slow nodes"]
+        assert not os.listdir(cluster.mount)
+
+
+def bundle_has_no_secrets():
+    with Measured("--storage", "1") as cluster:
+        token = admin("access", "invite", "storage", "--many")["token"]
+        (cluster.dir / "logs/careless.log").write_text(f"PENSTOCK_JOIN={token}\n")
+        (cluster.mount / "file").write_text("a private sample")
+        files = [it for pattern in ("*.toml", "*-1/*") for it in cluster.dir.glob(pattern) if it.is_file()]
+        keys = set(re.findall("[0-9a-f]{64}", token + "".join(it.read_text(errors="replace") for it in files)))
+        assert len(keys) >= 5
+        for name, expected in ("up", ["healthy", "net_requests_total"]), ("down", ["are they running"]):
+            penstock("doctor", "--bundle", name)
+            text = Path(name).read_text()
+            assert all(it in text for it in [*expected, "storage-1.log", "PENSTOCK_JOIN="]) and "Usage:" not in text
+            # The id of a client begins like its public key.
+            assert not any(it[-16:] in text for it in [*keys, "a private sample"])
+            cluster.dev("down")
+
+
+ALL = [capabilities_within_the_grant, admins_at_once, logs_are_uploaded, servers_of_another_user, doctor_names_a_slow_node, bundle_has_no_secrets]
