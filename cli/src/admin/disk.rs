@@ -216,7 +216,7 @@ async fn check(env: &Env, args: &DiskCheckArgs, json: bool) -> anyhow::Result<()
             out::say(&line);
         }
     }
-    if repair == Repair::DropDamaged && !report.problems.is_empty() {
+    if repair == Repair::DropDamaged && report.problems.iter().any(|it| it.repaired) {
         out::warn(
             "when the node runs again, `penstock admin check --repair` finds the files that have lost chunks",
         );

@@ -6,19 +6,21 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use common::env::Instant;
+use common::{buf::RegisteredBuf, env::Instant};
 use engine::{Change, UpdateRequest};
 use types::{
     chain::Chain,
     checksum::Checksum,
     chunk::{ChunkId, PendingMeta, Update},
+    codec,
     id::TargetId,
     layout::CHUNK_SIZE_MAX,
     node::NodeStatus,
     rpc::{
         Rpc,
         storage::{
-            FinishSyncRequest, GetDigest, ListChannels, ListChunks, ListChunksRequest, ReadMode,
+            FinishSyncRequest, GetDigest, ListChannels, ListChunks, ListChunksRequest, ReadDone,
+            ReadMode,
         },
     },
     status::{Status, StatusCode},
@@ -29,8 +31,9 @@ use super::shards;
 use crate::{
     node::Node,
     replica::{
+        horizon::Horizon,
         role::address_of,
-        sync::{FIRST_CHUNK, Page, Surplus, compare, newest, next_page},
+        sync::{FIRST_CHUNK, Page, Surplus, compare, newest, next_page, version_sum},
         version::size_class,
     },
     target::Target,
@@ -52,6 +55,8 @@ struct Merge<'a> {
     deadline: Instant,
     /// By how much the sum of versions has risen.
     gain: u64,
+    /// The highest sum with which this target loses, if it has to and the sums do not show that.
+    sum_max: u64,
 }
 
 #[derive(Default)]
@@ -60,6 +65,10 @@ struct Comparison {
     theirs: Surplus,
     /// What can be taken, and by how many versions it is ahead.
     newer: Vec<(ChunkId, PendingMeta, u32)>,
+    /// The sum of the versions that the other target has records of.
+    their_sum: u64,
+    /// The length of its horizon, if it has one.
+    their_horizon: Option<u32>,
 }
 
 /// Merges a target that has served last. Only complete comparisons raise its sum of versions, or it
@@ -79,6 +88,7 @@ pub(super) async fn with_others(node: &Node, target: &Target, chain: &Chain) -> 
         .iter()
         .filter(|it| it.state == PublicState::LastServing && it.id != target.id);
     let count = u32::try_from(others.clone().count()).unwrap_or(1);
+    let mut sum_max = u64::MAX;
     for other in others {
         let deadline = node.env.now() + MERGE_LIMIT / count;
         let mut merge = Merge {
@@ -88,9 +98,12 @@ pub(super) async fn with_others(node: &Node, target: &Target, chain: &Chain) -> 
             other: other.id,
             deadline,
             gain: 0,
+            sum_max,
         };
         merge.run().await?;
+        sum_max = merge.sum_max;
     }
+    target.version_sum.fetch_min(sum_max, Ordering::SeqCst);
     Ok(())
 }
 
@@ -150,15 +163,21 @@ impl Merge<'_> {
         let Comparison {
             mine,
             theirs,
-            newer,
+            mut newer,
+            their_sum,
+            their_horizon,
         } = self.compare().await?;
+        let their_horizon = self.read_horizon(their_horizon).await?;
+        newer.retain(|it| it.0 != ChunkId::HORIZON || !their_horizon.is_unknown());
         let sum = self.target.version_sum.load(Ordering::SeqCst);
-        let sum = match mine.latest.zip(theirs.latest) {
-            None if self.gain == 0 => sum,
+        let (mut sum, is_behind) = match mine.latest.zip(theirs.latest) {
+            None if self.gain == 0 => (sum, theirs.latest.is_some()),
             Some(_) if self.gain == 0 && mine.is_undone_before(&theirs) => {
-                sum.saturating_sub(mine.pending)
+                (sum.saturating_sub(mine.pending), true)
             }
-            Some(_) if self.gain == 0 && theirs.is_undone_before(&mine) => sum + theirs.pending,
+            Some(_) if self.gain == 0 && theirs.is_undone_before(&mine) => {
+                (sum + theirs.pending, false)
+            }
             _ if newer.len() > CHUNKS_MAX => {
                 return Err(Status::new(
                     StatusCode::ReplicaDiverged,
@@ -172,11 +191,48 @@ impl Merge<'_> {
                 }
                 self.adopt_channels(naming).await?;
                 // With equal sums, the target that has seen both is the safer choice.
-                sum + self.gain + 1
+                (sum + self.gain + 1, false)
             }
         };
+        // A sum lacks the forgotten versions if the horizon is lost, so the comparison decides.
+        if their_horizon.is_unknown() || self.target.forgotten.lock().horizon.is_unknown() {
+            let their_sum = their_sum.saturating_add(their_horizon.sum);
+            if is_behind {
+                self.sum_max = self.sum_max.min(their_sum.saturating_sub(1));
+            } else {
+                sum = sum.max(their_sum.saturating_add(1));
+            }
+        }
         self.target.version_sum.store(sum, Ordering::SeqCst);
         Ok(())
+    }
+
+    async fn read_horizon(&self, length: Option<u32>) -> Result<Horizon, Status> {
+        let Some(length) = length else {
+            return Ok(Horizon::default());
+        };
+        match self.read(ChunkId::HORIZON, length).await {
+            Ok((_, content)) => Ok(codec::decode(&content).unwrap_or_else(|_| Horizon::unknown())),
+            Err(status) if status.code == StatusCode::ChunkCorrupt => Ok(Horizon::unknown()),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// The newest version of a chunk of the other target.
+    async fn read(&self, chunk: ChunkId, length: u32) -> Result<(ReadDone, RegisteredBuf), Status> {
+        let (node, length) = (self.node, length.min(CHUNK_SIZE_MAX));
+        let read = shards::read(
+            node,
+            self.chain,
+            self.other,
+            ReadMode::Stored,
+            chunk,
+            length,
+        );
+        node.env
+            .timeout_at(self.deadline, read)
+            .await
+            .map_err(|_| too_slow())?
     }
 
     async fn compare(&self) -> Result<Comparison, Status> {
@@ -219,6 +275,13 @@ impl Merge<'_> {
                 }
             }
             next = differences.next;
+            // The next page repeats the others.
+            let listed = &pages[1].chunks;
+            let listed = &listed[..listed.partition_point(|it| next.is_none_or(|end| it.id < end))];
+            found.their_sum = found.their_sum.saturating_add(version_sum(listed));
+            if let Some(horizon) = listed.iter().find(|it| it.id == ChunkId::HORIZON) {
+                found.their_horizon = Some(newest(horizon).length);
+            }
         }
         Ok(found)
     }
@@ -271,18 +334,7 @@ impl Merge<'_> {
             payload_checksum: Checksum::default(),
         };
         if version.exists {
-            let read = shards::read(
-                self.node,
-                self.chain,
-                self.other,
-                ReadMode::Stored,
-                chunk,
-                length.min(CHUNK_SIZE_MAX),
-            );
-            let (done, content) = env
-                .timeout_at(self.deadline, read)
-                .await
-                .map_err(|_| too_slow())??;
+            let (done, content) = self.read(chunk, length).await?;
             if (done.commit_version, done.checksum) != (version.update_version, version.checksum) {
                 return Err(Status::new(
                     StatusCode::VersionGone,

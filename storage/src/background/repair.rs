@@ -18,6 +18,7 @@ use common::{buf::SharedBuf, shutdown::ShutdownSignal};
 use engine::{Change, UpdateRequest};
 use tokio::sync::mpsc;
 use types::{
+    chain::ChainTarget,
     checksum::Checksum,
     chunk::{ChunkId, ChunkMeta, UpdateTag},
     code::SHARD_SIZE_MAX,
@@ -33,6 +34,7 @@ use crate::{
     metrics,
     node::{Damage, Node},
     replica::{role::Standing, version::size_class},
+    serve::{gone, horizon},
     target::{Target, View},
 };
 
@@ -140,12 +142,8 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
             .endpoint
             .buffers()
             .copy_from(&types::codec::encode(&known));
-        // Unlike a new version, this also works while another target syncs.
         if Checksum::of(&content) == meta.checksum {
             return put_back(content.freeze()).await;
-        }
-        if view.chain.targets.len() == 1 {
-            return crate::serve::horizon::write(node, target, &known, deadline).await;
         }
     }
     let mut last = Status::new(StatusCode::ChunkCorrupt, "the chain has no other target");
@@ -159,10 +157,23 @@ async fn try_once(node: &Node, target: &Target, chunk: ChunkId) -> Result<(), St
         };
         match fetch(node, &view, other.id, mode, &meta).await {
             Ok(content) => {
-                return put_back(content).await;
+                put_back(content).await?;
+                if chunk == ChunkId::HORIZON {
+                    gone::follow_horizon(node, target).await?;
+                }
+                return Ok(());
             }
             Err(status) => last = status,
         }
+    }
+    // A target that is offline may return with the content. But a resync waits for this repair, and
+    // the chain has no redundancy until it ends.
+    let is_syncing = |it: &ChainTarget| it.state == PublicState::Syncing;
+    if chunk == ChunkId::HORIZON
+        && view.chain.serving().count() == 1
+        && (view.chain.targets.len() == 1 || view.chain.targets.iter().any(is_syncing))
+    {
+        return horizon::give_up(node, target, deadline).await;
     }
     let Some(member) = GroupMember::of(node, &view.chain) else {
         return Err(last);

@@ -37,6 +37,11 @@ impl Horizon {
         }
     }
 
+    /// Whether this is or follows from `unknown`, so that its sum lacks forgotten versions.
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.first_block == u64::MAX
+    }
+
     /// Whether the chain may have forgotten this file. The log of the namespace has a fence of its
     /// own (NL5).
     pub(crate) fn covers(&self, id: InodeId) -> bool {

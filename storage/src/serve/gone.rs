@@ -8,6 +8,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use common::env::Mistake;
 use engine::ReadVersion;
 use types::{
+    checksum::Checksum,
     chunk::ChunkId,
     codec,
     id::InodeId,
@@ -158,7 +159,7 @@ pub(crate) fn enqueue(node: &Node, target: &Target, inode: InodeId) {
 }
 
 /// Reads the committed horizon, and drops the records that it names. Returns `None` if it is
-/// damaged. The horizon must not change meanwhile.
+/// damaged, and not in memory either. The horizon must not change meanwhile.
 ///
 /// # Errors
 /// When the disk has failed.
@@ -167,9 +168,9 @@ pub(crate) async fn follow_horizon(
     target: &Target,
 ) -> Result<Option<Horizon>, Status> {
     let (engine, key) = (target.disk.engine()?, target.key(ChunkId::HORIZON));
-    let version = engine
+    let (version, checksum) = engine
         .get(key)?
-        .map(|it| it.commit_version)
+        .map(|it| (it.commit_version, it.checksum))
         .unwrap_or_default();
     let found = match version.0 {
         0 => Some(Horizon::default()),
@@ -177,7 +178,8 @@ pub(crate) async fn follow_horizon(
             Ok(read) => codec::decode(&read.data).ok(),
             Err(error) => {
                 node.report_damage(target, key.chunk, &error.into());
-                None
+                Some(target.forgotten.lock().horizon.clone())
+                    .filter(|it| Checksum::of(&codec::encode(it)) == checksum)
             }
         },
     };

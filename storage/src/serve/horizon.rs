@@ -80,15 +80,15 @@ pub(crate) async fn settled(
 /// A resync can copy records that its target has just dropped. It drops those of the last
 /// version again at its end, so there must be no further version until then.
 fn check(node: &Node, target: &Target) -> Result<(), Status> {
-    let view = target.view();
-    if view
-        .chain
-        .targets
-        .iter()
-        .any(|it| it.state == PublicState::Syncing)
-    {
+    let targets = &target.view().chain.targets;
+    if targets.iter().any(|it| it.state == PublicState::Syncing) {
         return Err(Status::new(StatusCode::NotReady, "a target is syncing"));
     }
+    check_head(node, target)
+}
+
+fn check_head(node: &Node, target: &Target) -> Result<(), Status> {
+    let view = target.view();
     node.check(target, &view, |it: &Standing<'_>| {
         it.check_head(view.chain.version)
     })
@@ -102,6 +102,23 @@ pub(crate) async fn write(
     deadline: Instant,
 ) -> Result<(), Status> {
     check(node, target)?;
+    commit(node, target, horizon, deadline).await
+}
+
+/// Replaces a horizon that no target can read. Unlike `write`, this works while a target syncs,
+/// because the files that the lost version lists cannot be dropped again anyway. The caller has the
+/// lock of the horizon.
+pub(crate) async fn give_up(node: &Node, target: &Target, deadline: Instant) -> Result<(), Status> {
+    check_head(node, target)?;
+    commit(node, target, &Horizon::unknown(), deadline).await
+}
+
+async fn commit(
+    node: &Node,
+    target: &Target,
+    horizon: &Horizon,
+    deadline: Instant,
+) -> Result<(), Status> {
     let payload = Hashed::new(
         node.endpoint
             .buffers()

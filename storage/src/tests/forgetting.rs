@@ -17,6 +17,7 @@ use types::{
 
 use super::{
     cluster::{CHAIN, Cluster, LastServing, Offline, Serving, Syncing, chunk, tag},
+    damage::rot,
     failure::{continue_with_higher_sum, leave_pending},
     hostile::forward,
 };
@@ -36,18 +37,22 @@ async fn write(cluster: &Cluster, files: Range<u64>) {
 
 /// Returns when the head has forgotten them. Every second one is a layer.
 async fn remove(cluster: &Cluster, files: Range<u64>) {
+    remove_at(cluster, 1, files).await;
+}
+
+async fn remove_at(cluster: &Cluster, head: u64, files: Range<u64>) {
     let removal = |id| Removal {
         chain: CHAIN,
         inode: InodeId(id),
         is_layer: id % 2 == 0,
     };
     let request = Vec::from_iter(files.clone().map(|id| (removal(id), cluster.version())));
-    let results = cluster.ask::<RemoveFiles>(1, &request).await.unwrap();
+    let results = cluster.ask::<RemoveFiles>(head, &request).await.unwrap();
     assert!(results.into_iter().all(|it| it.unwrap().is_done));
     cluster
         .wait("the records to go", || {
             cluster
-                .contents(1)
+                .contents(head)
                 .iter()
                 .all(|it| !files.contains(&it.0.inode.0))
         })
@@ -197,7 +202,7 @@ async fn the_only_copy_of_a_horizon_is_repaired_from_memory() {
     let _server = cluster.start_meta(&meta).await;
     write(&cluster, 10..12).await;
     remove(&cluster, 10..12).await;
-    super::damage::rot(&cluster, 1, ChunkId::HORIZON).await;
+    rot(&cluster, 1, ChunkId::HORIZON).await;
     let (target, engine) = (cluster.target(1), cluster.engine(1));
     let damage = async || {
         engine
@@ -223,4 +228,62 @@ async fn the_only_copy_of_a_horizon_is_repaired_from_memory() {
         cluster.write(1, of(11), 0, b"late").await.unwrap_err().code,
         StatusCode::Sealed
     );
+}
+
+/// A cluster that has forgotten more versions than it has left.
+async fn with_forgotten_files(nodes: usize, meta: &Shutdown) -> (Cluster, impl Sized) {
+    let cluster = Cluster::start(nodes).await;
+    let server = cluster.start_meta(meta).await;
+    write(&cluster, 10..40).await;
+    remove(&cluster, 10..40).await;
+    (cluster, server)
+}
+
+#[tokio::test]
+async fn an_old_disk_neither_wins_nor_loses_by_a_damaged_horizon() {
+    for (order, forgets_more) in [
+        ([1, 2], false),
+        ([2, 1], false),
+        ([1, 2], true),
+        ([2, 1], true),
+    ] {
+        for damaged in [1, 2] {
+            let meta = Shutdown::new();
+            let (cluster, _server) = with_forgotten_files(2, &meta).await;
+            cluster.set_chain(&[(2, Serving), (1, Serving)]);
+            cluster.wait_chain(1).await;
+            if damaged == 1 {
+                rot(&cluster, 1, ChunkId::HORIZON).await;
+            }
+            cluster.kill(1).await;
+            cluster.set_chain(&[(2, Serving), (1, Offline)]);
+            cluster.write(2, of(7), 0, b"synced").await.unwrap();
+            if forgets_more {
+                cluster.write(2, of(41), 0, b"data").await.unwrap();
+                remove_at(&cluster, 2, 41..42).await;
+            }
+            if damaged == 2 {
+                rot(&cluster, 2, ChunkId::HORIZON).await;
+            }
+            cluster.kill(2).await;
+            cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+            let winner = continue_with_higher_sum(&cluster, order).await;
+            assert_eq!(winner, 2, "{order:?}, {forgets_more}, {damaged}");
+            assert_eq!(cluster.contents(1), cluster.contents(2));
+            let late = cluster.write(2, of(11), 0, b"late").await;
+            assert_eq!(late.unwrap_err().code, StatusCode::Sealed);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_removal_that_finds_the_horizon_damaged_goes_on_with_that_in_memory() {
+    let meta = Shutdown::new();
+    let (cluster, _server) = with_forgotten_files(1, &meta).await;
+    let before = cluster.target(1).forgotten.lock().horizon.sum;
+    rot(&cluster, 1, ChunkId::HORIZON).await;
+    write(&cluster, 40..42).await;
+    remove(&cluster, 40..42).await;
+    let horizon = cluster.target(1).forgotten.lock().horizon.clone();
+    assert!(!horizon.is_unknown() && horizon.sum > before);
 }

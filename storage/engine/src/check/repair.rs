@@ -16,6 +16,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use common::{buf::BufPool, data_dir::DataDir, env::Env};
 use futures::{StreamExt as _, stream};
+use types::chunk::ChunkId;
 
 use super::{CheckError, CheckProgress, DiskReport, ProblemKind, Repair, damaged};
 use crate::{
@@ -129,6 +130,8 @@ enum Action {
     DropPending,
     /// The damaged version is committed, and an intact pending version exists.
     Keep,
+    /// Without its horizon, a chain would take removed files for new ones (protocol GW1).
+    KeepHorizon,
 }
 
 async fn drop_damaged(engine: &Engine, progress: &CheckProgress, report: &mut DiskReport) {
@@ -140,6 +143,7 @@ async fn drop_damaged(engine: &Engine, progress: &CheckProgress, report: &mut Di
         let has_pending = matches!(engine.get(key), Ok(Some(meta)) if meta.pending.is_some());
         let action = match (committed, pending) {
             (true, false) if has_pending => Action::Keep,
+            (true, _) if key.chunk == ChunkId::HORIZON => Action::KeepHorizon,
             (true, _) => Action::DropChunk,
             (false, _) => Action::DropPending,
         };
@@ -153,7 +157,7 @@ async fn drop_damaged(engine: &Engine, progress: &CheckProgress, report: &mut Di
         let done = match action {
             Action::DropChunk => engine.drop_chunk(key).await,
             Action::DropPending => engine.discard_pending(key).await,
-            Action::Keep => Ok(()),
+            Action::Keep | Action::KeepHorizon => Ok(()),
         };
         (key, action, done.map(|()| true))
     });
@@ -181,6 +185,9 @@ fn note(report: &mut DiskReport, key: ChunkKey, action: Action, done: Result<boo
         (Ok(true), Action::Keep) => report.actions.push(format!(
             "kept chunk {chunk} of target {target}: its pending version is intact and will replace the damaged \
              committed version when the chain commits it"
+        )),
+        (Ok(true), Action::KeepHorizon) => report.actions.push(format!(
+            "kept chunk {chunk} of target {target}: it lists removed files, and the node repairs it by itself"
         )),
         (Ok(false), _) => {
             report.refusal = Some("the repair was stopped before it was complete; run it again".to_owned());
