@@ -212,6 +212,7 @@ impl Uploads {
             failure: None,
             left_out: 0,
             left_out_keys: Vec::new(),
+            in_use: Vec::new(),
             ..upload.clone()
         };
         let found =
@@ -230,7 +231,7 @@ impl Uploads {
         for (key, log) in &state.logs {
             log.problem
                 .iter()
-                .for_each(|it| add_problem(&mut shown, key, it));
+                .for_each(|it| add_reason(&mut shown.in_use, key, it));
         }
         let mut open = BTreeSet::new();
         if plan.is_empty() {
@@ -248,7 +249,7 @@ impl Uploads {
         }
         for (key, blocked) in &state.blocked {
             match &blocked.why {
-                Why::Problem(reason) => add_problem(&mut shown, key, reason),
+                Why::Problem(reason) => add_reason(&mut shown.problems, key, reason),
                 Why::Failure(message) => shown.failure = Some(shortened(message).to_owned()),
             }
         }
@@ -301,11 +302,7 @@ impl Uploads {
         state: &mut State,
     ) {
         let (mut before, now_s) = (std::mem::take(&mut state.logs), self.duty.now_s());
-        for planned in plan
-            .files
-            .iter()
-            .filter(|it| self.logs_s > 0 && it.checkpoint.is_none())
-        {
+        for planned in plan.files.iter().filter(|_| self.logs_s > 0) {
             let Pending {
                 key,
                 length,
@@ -320,7 +317,8 @@ impl Uploads {
             let is_unknown = !is_ready && log.is_some();
             if (is_changing || is_unknown || open.contains(key))
                 && length > 0
-                && !logs::is_temporary(name)
+                && (planned.checkpoint.is_none() || logs::is_named_like_one(name))
+                && !key.split('/').any(logs::is_temporary)
                 && !plan::is_marker(name, &self.markers)
             {
                 state.logs.insert(
@@ -453,18 +451,16 @@ fn by_key(found: Vec<FileBelow>, shown: &mut Upload) -> BTreeMap<String, Inode> 
             Err(error) => {
                 let path = String::from_utf8_lossy(error.as_bytes()).into_owned();
                 let reason = "the name is not UTF-8, so it cannot be a key".to_owned();
-                add_problem(shown, &path, &reason);
+                add_reason(&mut shown.problems, &path, &reason);
             }
         }
     }
     files
 }
 
-fn add_problem(upload: &mut Upload, key: &str, reason: &str) {
-    if upload.problems.len() < PROBLEMS_MAX {
-        upload
-            .problems
-            .push((shortened(key).to_owned(), shortened(reason).to_owned()));
+fn add_reason(list: &mut Vec<(String, String)>, key: &str, reason: &str) {
+    if list.len() < PROBLEMS_MAX {
+        list.push((shortened(key).to_owned(), shortened(reason).to_owned()));
     }
 }
 

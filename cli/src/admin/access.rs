@@ -18,6 +18,7 @@ use types::{
         access::{AddPrincipalRequest, RemovePrincipalReply},
         mgmtd::{AddPrincipal, AddStandingInvitation, GetManagers, RemovePrincipal, SetGrant},
     },
+    status::Status,
 };
 
 use super::{
@@ -107,7 +108,7 @@ pub(crate) struct AccessInviteArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u32>,
     /// Let any number of servers join, until the invitation is removed. Its name is
-    /// ROLE-invitation, unless you give --name.
+    /// ROLE-invitation, with a suffix if that is taken, unless you give --name.
     #[arg(long, conflicts_with = "node")]
     pub(crate) many: bool,
     #[command(flatten)]
@@ -269,7 +270,7 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
         bail!(Usage("many mounts can share one key; run `penstock admin access create NAME FILE`, and copy FILE to them".to_owned()));
     }
     let key = SecretKey::generate()?;
-    let request = AddPrincipalRequest {
+    let mut request = AddPrincipalRequest {
         key: key.public()?,
         name: args
             .name
@@ -285,7 +286,14 @@ async fn invite(cluster: &Cluster, args: &AccessInviteArgs, json: bool) -> anyho
         grant: grant::of(cluster, args.role, &args.grant, None).await?,
     };
     let entry = if args.many {
-        cluster.ask::<AddStandingInvitation>(&request).await?
+        match cluster.ask::<AddStandingInvitation>(&request).await {
+            // The manager's own refusals are no `Status`. The usual one is that the name is taken.
+            Err(error) if args.name.is_none() && !error.is::<Status>() => {
+                request.name = format!("{}-{:.8}", request.name, request.key.to_string());
+                cluster.ask::<AddStandingInvitation>(&request).await?
+            }
+            other => other?,
+        }
     } else {
         cluster.ask::<AddPrincipal>(&request).await?
     };

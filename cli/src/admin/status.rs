@@ -256,6 +256,14 @@ fn check_buckets(sets: &[(DataSet, DataSetUse)], uploads: &[Upload], now_s: u64)
                 "save less often, or give the movers a faster line",
             ));
         }
+        checks.extend(upload.in_use.first().map(|(key, reason)| {
+            check(
+                Kind::UploadInUse,
+                &subject,
+                format!("{subject}: {}: {reason}", key.escape_debug()),
+                "penstock admin dataset list --uploads",
+            )
+        }));
     }
     checks
 }

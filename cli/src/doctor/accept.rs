@@ -49,7 +49,9 @@ pub(super) async fn run(env: &Env, directory: &Path, seconds: u32) -> Result<Vec
     let point =
         mount_table::containing(&mount_table::absolute(directory)?)?.with_context(not_mounted)?;
     let mounted = mount_table::mounted_at(&point)?.with_context(not_mounted)?;
-    let cluster = Cluster::open(env, Path::new(&mounted.source))?;
+    let cluster = Cluster::open(env, Path::new(&mounted.source)).context(
+        "--accept needs the cluster file of the mount, so run it as the user who has mounted",
+    )?;
     out::progress(&format!(
         "writing and reading in {} for {seconds} s",
         directory.display()

@@ -6,27 +6,41 @@ use anyhow::Context as _;
 use common::{env::Env, shutdown};
 use fuse::{EarlyMount, MountOptions};
 use handover::{Handover, store::Channel};
-use types::status::{Status, StatusCode};
+use types::{
+    id::ROOT_INODE,
+    rpc::meta::{GetAttr, InodeRequest},
+    status::{Retry, Status, StatusCode},
+};
 
 use super::{READY, waiters};
 use crate::{args::MountArgs, cluster::Cluster, error, out};
 
 /// The exit code of this process when the cluster answers. The next one continues the mount.
 pub(super) const CLUSTER_ANSWERS: u8 = 5;
-/// The holder keeps an empty set with this name until then.
+/// The holder keeps an empty set with this name until a process has connected to the cluster.
 pub(super) const WAITS: &str = "waits";
+/// A set with this name lets one process try that. If it fails, the next one waits again.
+pub(super) const ANSWERED: &str = "answered";
 /// The pause after the managers have refused this client.
 const REFUSED_PAUSE: Duration = Duration::from_secs(3);
+const META_LIMIT: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Whether the managers answer.
+/// Whether the managers and a metadata server answer.
 ///
 /// # Errors
 /// When they refuse this client, or the cluster file cannot be used.
 pub(super) async fn has_answer(env: &Env, file: &Path) -> anyhow::Result<bool> {
     let cluster = Cluster::open(env, file)?;
     match cluster.routing().await {
-        Ok(_) => Ok(true),
+        Ok(map) => {
+            let top = InodeRequest { inode: ROOT_INODE };
+            let answer = cluster.ask_meta::<GetAttr>(&map, &top, META_LIMIT).await;
+            // The grant of the key may exclude the top.
+            Ok(answer
+                .err()
+                .is_none_or(|it| it.code.retry() == Retry::Never))
+        }
         // Other refusals have only a message.
         Err(error)
             if error
@@ -57,7 +71,7 @@ pub(super) async fn run(
     kept.context("leave the mount to the next process")?;
     out::say(READY);
     let _told = holder.ready().is_ok();
-    tracing::warn!(cluster = %cluster.display(), "mounted, but no manager answers; programs wait");
+    tracing::warn!(cluster = %cluster.display(), "mounted, but the cluster does not answer; programs wait");
     let (began, limit) = (
         env.now(),
         options.wait.into_iter().chain(options.soft).min(),
@@ -78,7 +92,7 @@ pub(super) async fn run(
             _ = asked => mount.unmount()?,
             () = until_answer(env, cluster, &mount) => {
                 mount.prepare_end(env).await;
-                holder.forget(WAITS)?;
+                holder.keep(ANSWERED, &[])?;
                 // Without destructors, which would let the requests fail.
                 std::process::exit(CLUSTER_ANSWERS.into())
             }

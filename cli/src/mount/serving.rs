@@ -69,7 +69,10 @@ pub(crate) async fn run(
     }
     let earlier: Vec<String> = left.keys().cloned().collect();
     let handover = take_over(&holder, &mut left, devices.is_none())?;
-    if left.contains_key(early::WAITS)
+    let waits = left.remove(early::WAITS).is_some();
+    if left.remove(early::ANSWERED).is_some() {
+        holder.forget(early::ANSWERED)?;
+    } else if waits
         || devices.is_none() && options.wait.is_some() && !early::has_answer(env, cluster).await?
     {
         return early::run(env, args, cluster, &options, &holder, &handover, devices).await;
@@ -79,8 +82,20 @@ pub(crate) async fn run(
         && key::use_first(&holder, &mut left, &mut config).context("keep the key of the mount")?;
     let other = holder.try_clone().context("use the socket to the holder")?;
     handover.attach(other, left);
-    let client = connect(env, args, cluster, config, &handover, &shutdown).await;
+    let client = connect(env, args, cluster, config, &handover, &shutdown);
+    // Meanwhile nothing answers root, or lets requests fail.
+    let client = if waits {
+        let limited = env.timeout(2 * cluster::ANSWER_LIMIT, client).await;
+        limited
+            .ok()
+            .context("the cluster does not answer any more")?
+    } else {
+        client.await
+    };
     let client = client.map_err(|error| with_exit_code(error, has_new_key))?;
+    if waits {
+        holder.forget(early::WAITS)?;
+    }
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
         kept.context("leave the buffers to the next process")?;

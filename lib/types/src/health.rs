@@ -175,6 +175,8 @@ kinds! {
     ScrubLate = "scrub-late", Warning;
     /// A host uses TCP with a storage node, although both have an RDMA card.
     RdmaUnused = "rdma-unused", Note;
+    /// A file is in use and is no log, so it is uploaded only after it is closed.
+    UploadInUse = "upload-in-use", Note;
 }
 
 impl Kind {
@@ -187,6 +189,7 @@ impl Kind {
             Self::DatasetFailing,
             Self::UploadFailing,
             Self::UploadBehind,
+            Self::UploadInUse,
         ];
         Self::ALL
             .iter()

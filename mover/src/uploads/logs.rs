@@ -33,13 +33,28 @@ const REWRITTEN: &str =
     "it is in use and is not only appended to, so it is uploaded only after it is closed";
 const TOO_LONG: &str =
     "it is in use and longer than 128 MiB, so it is uploaded only after it is closed";
+const UNWRITTEN: &str =
+    "it is in use and has a block of zeros, so it is uploaded when that is written or it is closed";
+/// So many zeros are taken for space that a program has allocated and not written yet.
+const BLOCK_BYTES: usize = 4096;
+/// At the end of a file, fewer are enough.
+const END_BYTES: usize = 512;
 
-/// Whether a file will probably be renamed when it is complete.
+/// Whether a file or directory will probably be renamed when it is complete.
 pub(super) fn is_temporary(name: &str) -> bool {
     let endings = ["tmp", "temp", "part", "partial", "incomplete"];
+    let of_tools = ["_COPYING_", "crdownload", "download"];
+    let is_ending = |it| endings.contains(&it) || of_tools.contains(&it);
     name.starts_with('.')
         || name.starts_with("tmp")
-        || name.split('.').skip(1).any(|it| endings.contains(&it))
+        || name == "_temporary"
+        || name.split('.').skip(1).any(is_ending)
+}
+
+/// Whether a file is a log even in a checkpoint. Directories of jobs and of days have numbers as
+/// their names, so they count as checkpoints.
+pub(super) fn is_named_like_one(name: &str) -> bool {
+    name.contains("tfevents") || matches!(name.rsplit_once('.'), Some((_, "log" | "out" | "err")))
 }
 
 /// The length and the hash of what a file or an object has contained.
@@ -139,6 +154,13 @@ impl Uploads {
             FileVersion::of(&now).map(|it| it.truncate_version) != Some(version.truncate_version);
         if is_cut || now.nlink == 0 || log.read.is_some_and(|it| !it.begins(&content)) {
             return Ok(Some(REWRITTEN.to_owned()));
+        }
+        if content
+            .chunks_exact(BLOCK_BYTES)
+            .any(|it| it == [0; BLOCK_BYTES])
+            || content.ends_with(&[0; END_BYTES])
+        {
+            return Ok(Some(UNWRITTEN.to_owned()));
         }
         if log.read.replace(Prefix::of(&content)).is_none() {
             return Ok(None);

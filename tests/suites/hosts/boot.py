@@ -21,10 +21,15 @@ def cluster_boots_late():
         cluster.mount.chmod(0o1777)
         penstock("admin", "access", "create", "gone", "gone.toml")
         penstock("admin", "access", "remove", "gone")
+        (cluster.mount / "tree").mkdir()
+        (cluster.mount / "tree/file").write_text("inside")
+        penstock("admin", "tree", "create", "/tree")
+        penstock("admin", "access", "create", "tree", "tree.toml", "--tree", "/tree", "--keep-root")
         os.mkdir("refused")
         assert attempt(PROGRAM, "mount", "refused", "--cluster", "gone.toml", "-o", "wait=forever")[0] == 1
         cluster.dev("down")
         patient, hasty, unmounted, stopped = (Mount("-o", f"wait={it}") for it in ("forever", 1, "forever", "forever"))
+        limited = Mount("--cluster", "tree.toml", "-o", "wait=forever")
         killed = waiting("cat", patient.point / "file")
         killed.kill()
         killed.wait(5)
@@ -36,13 +41,18 @@ def cluster_boots_late():
         unmounted.end()
         stopped.holder.terminate()
         assert stopped.holder.wait(10) == 0 and not stopped.point.is_mount()
+        # The managers alone are not enough.
+        cluster.dev("start", "mgmtd-1")
         time.sleep(300 if IS_LONG else 20)
+        assert str(patient.point) in attempt("df", "--all", limit=5)[1]
+        assert "Input/output error" in attempt("touch", hasty.point / "file", limit=10)[1]
         assert [job.poll() for job in jobs] == [None, None]
         cluster.dev("up")
         assert [job.wait(60) for job in jobs] == [0, 0]
         until("the other mount", lambda: attempt("cat", hasty.point / "1000") == (0, "done\n"), pause=0.5)
+        assert attempt("cat", limited.point / "file", limit=60) == (0, "inside")
         patient.check_ring()
-        for mount in patient, hasty:
+        for mount in patient, hasty, limited:
             mount.end()
             assert not os.listdir(mount.point) and " ERROR " not in patient.log.read_text()
 

@@ -51,7 +51,7 @@ def admins_at_once():
             (cluster.dir / f"bucket/{number}").mkdir()
             (cluster.dir / f"bucket/{number}/object").write_text("content")
         lists = [f"{noun} list" for noun in "node client job target chain table manager config upgrade access tree disk dataset".split()]
-        changes = """access invite meta; access invite mgmtd; access invite mover; access invite client --name c{0}; access create k{0} k{0}.toml
+        changes = """access invite meta; access invite storage --many; access invite mgmtd; access invite mover; access invite client --name c{0}; access create k{0} k{0}.toml
             access remove k{0}; config set storage.resync_percent 30; config unset storage.resync_percent; tree create /t{0}; tree remove /t{0}
             dataset add s3://local/{0} /s{0}; dataset refresh /s{0}; dataset load /s{0}; dataset evict /s{0}; dataset remove /s{0}
             job pause; job resume; rebalance; upgrade finish; events"""
@@ -70,9 +70,13 @@ def logs_are_uploaded():
         for name in "continued", "restarted", "removed":
             (bucket / name).write_text("first run\n")
         penstock("admin", "dataset", "add", "s3://local/run", "/run", "--upload")
-        (top / "step-1").mkdir()
+        for name in "step-1", "48151", "tmp-model":
+            (top / name).mkdir()
         modes = {"new": "a", "continued": "a", "restarted": "w", "database": "w", "latest": "a", "model.tmp": "a", "step-1/shard": "a"}
+        modes |= {"48151/job.out": "a", "tmp-model/part": "a", "allocated": "w"}
         files = {name: open(top / name, mode) for name, mode in modes.items()}
+        files["allocated"].truncate(1 << 20)
+        (top / "continued").chmod(0o600)
 
         def write_until(what, look):
             def write():
@@ -89,14 +93,26 @@ def logs_are_uploaded():
         write_until("the first lines", lambda: True)
         (top / "removed").unlink()
         for _ in range(2):
-            written = {name: (top / name).read_text() for name in ("new", "continued", "reopened")}
+            written = {name: (top / name).read_text() for name in ("new", "continued", "reopened", "48151/job.out")}
             write_until("the logs", lambda: all(uploaded(name).startswith(text) for name, text in written.items()))
             penstock("admin", "dataset", "refresh", "/run")
-        write_until("the names of the others", lambda: "not only appended to" in status())
+        write_until("the names of the others", lambda: "it is in use" in status())
+        assert status().startswith("healthy") and "not only appended to" in penstock("admin", "dataset", "list", "--uploads")
+        assert not uploaded("allocated") and not uploaded("tmp-model/part")
         assert [uploaded(it) for it in ("restarted", "removed", "database", "latest", "model.tmp", "step-1/shard")] == ["first run\n"] * 2 + [""] * 4
         for file in files.values():
             file.close()
+        penstock("admin", "dataset", "wait", "/run")
         until("all files", lambda: all(uploaded(it) == (top / it).read_text() for it in files) and not uploaded("removed"), pause=0.5)
+
+        # An old object replaces a private file, and another one arrives in a new directory.
+        (top / "made").mkdir()
+        for name in "continued", "made/old":
+            (bucket / name).parent.mkdir(exist_ok=True)
+            (bucket / name).write_text("from elsewhere")
+        os.utime(bucket / "made/old", (2000, 2000))
+        until("the objects", lambda: penstock("admin", "dataset", "refresh", "/run") and (top / "continued").read_text() == "from elsewhere", pause=1)
+        assert (top / "continued").stat().st_mode & 0o777 == 0o600 and os.listdir(top / "made") == ["old"] and (top / "made").stat().st_mtime > 10**9
 
 
 def servers_of_another_user():

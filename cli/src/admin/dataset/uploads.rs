@@ -36,6 +36,8 @@ struct View<'a> {
     waiting: u64,
     /// Keys that cannot be uploaded, with the reasons.
     problems: &'a [(String, String)],
+    /// Keys of files that are uploaded only after they are closed, with the reasons.
+    in_use: &'a [(String, String)],
     /// The number of symbolic links and special files, and some of them.
     left_out: u64,
     left_out_keys: &'a [String],
@@ -63,6 +65,7 @@ impl<'a> View<'a> {
             bytes: upload.bytes,
             waiting: upload.waiting,
             problems: &upload.problems,
+            in_use: &upload.in_use,
             left_out: upload.left_out,
             left_out_keys: &upload.left_out_keys,
             complete: upload.complete.as_ref().map(|(key, _)| &**key),
@@ -162,7 +165,7 @@ pub(super) async fn list(client: &Client, json: bool) -> anyhow::Result<()> {
     ];
     out::table(&header, rows.collect());
     for view in &views {
-        for (key, reason) in view.problems {
+        for (key, reason) in view.problems.iter().chain(view.in_use) {
             // Users choose these names, and could send commands to the terminal.
             out::say(&format!("{}/{}: {reason}", view.path, key.escape_debug()));
         }

@@ -134,10 +134,13 @@ pub struct Upload {
     pub busy_since_s: Option<u64>,
     /// In that time, programs have removed or changed files before they had arrived.
     pub is_overtaken: bool,
+    /// Some files that are in use and cannot be uploaded as logs, with their keys and the reasons
+    /// (protocol DS28). Unlike `problems`, they need no operator.
+    pub in_use: Vec<(String, String)>,
 }
 
 impl Versioned for Upload {
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 /// An upload is behind when finished files have been waiting without a break for this many seconds.

@@ -199,10 +199,11 @@ fn uploads() {
         complete: Some(("c".to_owned(), 5)),
         busy_since_s: Some(6),
         is_overtaken: true,
+        in_use: vec![("k".to_owned(), "r".to_owned())],
     };
     persisted(
         &upload,
-        "0200ac02022f640773333a2f2f6c2f01020301016b01720001010401016c01016305010601",
+        "0300ac02022f640773333a2f2f6c2f01020301016b01720001010401016c0101630501060101016b0172",
     );
 }
 

@@ -287,7 +287,8 @@ impl<'a> Import<'a> {
                     return Ok(Err(LeftOut::NameTaken));
                 }
                 is_new = false;
-                if is_ours && present.mode != mode {
+                // A file that was opened for writing is a copy, with the same owner.
+                if (is_ours || present.uid == self.set.options.uid) && present.mode != mode {
                     mode = present.mode & 0o777;
                 }
                 if self.applies {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv::Transaction;
+use kv::{ReadMode, Transaction};
 use types::{
     data_set::{LeftOut, ObjectFile},
     id::InodeId,
@@ -74,7 +74,13 @@ impl Import<'_> {
         })
         .await;
         for directory in old {
-            if let Some(before_ns) = store::directory_times::load(txn, directory).await? {
+            let mut before_ns = store::directory_times::load(txn, directory).await?;
+            // After `mkdir` or `utime`, the inode has the time. The top may be new.
+            if before_ns.is_none() && directory != self.set.directory {
+                let inode = store::inode::require(txn, directory, ReadMode::Snapshot).await?;
+                before_ns = u64::try_from(inode.times.mtime_ns).ok();
+            }
+            if let Some(before_ns) = before_ns {
                 store::directory_times::raise(txn, directory, before_ns.saturating_add(1000));
             }
         }
