@@ -120,8 +120,10 @@ async fn an_edit_runs_once_and_only_for_the_owner_and_never_after_a_later_change
             )],
         })]
     };
+    // After a commit with an unknown result, the retry can find that the entry has run.
+    let has_faults = std::env::var_os("PENSTOCK_FDB_FAULTS").is_some();
     let mode_after = async |who: &Identity, entry: &[JournalEntry]| {
-        assert_eq!(world.batch(&world.caller(who), entry).await, [true]);
+        assert!(world.batch(&world.caller(who), entry).await == [true] || has_faults);
         world.get(file.id).await.unwrap().mode
     };
     let first = entry(&file, 0o777);
@@ -139,9 +141,8 @@ async fn an_edit_runs_once_and_only_for_the_owner_and_never_after_a_later_change
     assert_eq!(mode_after(&root, &third).await, 0o700);
     assert_eq!(mode_after(&root, &first).await, 0o700);
     let caller = world.caller(&root);
-    for is_new in [true, false] {
-        assert_eq!(world.batch(&caller, &first).await, [is_new]);
-    }
+    assert!(world.batch(&caller, &first).await == [true] || has_faults);
+    assert_eq!(world.batch(&caller, &first).await, [false]);
 }
 
 #[tokio::test(start_paused = true)]
