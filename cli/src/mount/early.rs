@@ -23,6 +23,7 @@ pub(super) const WAITS: &str = "waits";
 pub(super) const ANSWERED: &str = "answered";
 /// The pause after the managers have refused this client.
 const REFUSED_PAUSE: Duration = Duration::from_secs(3);
+const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 const META_LIMIT: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -102,6 +103,23 @@ pub(super) async fn run(
     waiters::answer_until(env, &mount, &args.options, end)
         .await
         .map(drop)
+}
+
+/// Connects. If the mount `waits`, that has a limit, because meanwhile no process answers root or
+/// lets requests fail.
+pub(super) async fn end_wait<T>(
+    env: &Env,
+    holder: &Channel,
+    waits: bool,
+    connect: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    if !waits {
+        return connect.await;
+    }
+    let limited = env.timeout(CONNECT_LIMIT, connect).await.ok();
+    let client = limited.context("the cluster does not answer any more")??;
+    holder.forget(WAITS)?;
+    Ok(client)
 }
 
 async fn until_answer(env: &Env, cluster: &Path, mount: &EarlyMount) {

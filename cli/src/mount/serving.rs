@@ -83,19 +83,8 @@ pub(crate) async fn run(
     let other = holder.try_clone().context("use the socket to the holder")?;
     handover.attach(other, left);
     let client = connect(env, args, cluster, config, &handover, &shutdown);
-    // Meanwhile nothing answers root, or lets requests fail.
-    let client = if waits {
-        let limited = env.timeout(2 * cluster::ANSWER_LIMIT, client).await;
-        limited
-            .ok()
-            .context("the cluster does not answer any more")?
-    } else {
-        client.await
-    };
+    let client = early::end_wait(env, &holder, waits, client).await;
     let client = client.map_err(|error| with_exit_code(error, has_new_key))?;
-    if waits {
-        holder.forget(early::WAITS)?;
-    }
     if let Some((number, memory)) = handover.buffers() {
         let kept = holder.keep(&format!("{BUFFERS}{number}"), &[memory.as_fd()]);
         kept.context("leave the buffers to the next process")?;
