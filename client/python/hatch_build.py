@@ -13,9 +13,13 @@ from pathlib import Path
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 TOP = Path(__file__).resolve().parents[2]
-BUILT = TOP / os.environ.get("CARGO_TARGET_DIR", "target") / "release/examples"
+BUILT = Path(subprocess.check_output([TOP / "scripts/build", "--directory"], text=True).strip(), "examples")
+ARCH = os.environ.get("PENSTOCK_ARCH") or platform.machine()
+STRIP = "strip" if ARCH == platform.machine() else f"{ARCH}-linux-gnu-strip"
+# The files that describe an interface of Python have the tags of their wheels as names.
+ABI = Path(os.environ.get("PYO3_CONFIG_FILE", "cp311-abi3")).name
 PATHS_IN_WHEEL = {
-    "libpenstock_python.so": "penstock/_core.abi3.so",
+    "libpenstock_python.so": "penstock/_core.abi3.so" if ABI.endswith("abi3") else "penstock/_core.so",
     # Extensions for 3FS search for the C library there.
     "libpenstock.so": "hf3fs_py_usrbio.libs/libhf3fs_api_shared.so",
 }
@@ -30,7 +34,7 @@ def platform_tag(libraries):
         if not needed.startswith(SYSTEM_LIBRARIES):
             raise RuntimeError(f"a manylinux wheel must not need {needed}; load it at run time instead")
     minor = max(map(int, re.findall(r"GLIBC_2\.(\d+)", headers)))
-    return f"manylinux_2_{minor}_{platform.machine()}"
+    return f"manylinux_2_{minor}_{ARCH}"
 
 
 class Libraries(BuildHookInterface):
@@ -39,10 +43,12 @@ class Libraries(BuildHookInterface):
         self.stripped = tempfile.TemporaryDirectory()
         for name, path in PATHS_IN_WHEEL.items():
             copy = os.path.join(self.stripped.name, name)
-            subprocess.run(["strip", "-o", copy, BUILT / name], check=True)
+            subprocess.run([STRIP, "-o", copy, BUILT / name], check=True)
             build_data["force_include"][copy] = path
+        if licences := os.environ.get("PENSTOCK_LICENCES"):
+            build_data["extra_metadata"][licences] = Path(licences).name
         build_data["pure_python"] = False
-        build_data["tag"] = f"cp311-abi3-{platform_tag(BUILT / name for name in PATHS_IN_WHEEL)}"
+        build_data["tag"] = f"{ABI}-{platform_tag(BUILT / name for name in PATHS_IN_WHEEL)}"
 
     def finalize(self, version, build_data, artifact_path):
         self.stripped.cleanup()

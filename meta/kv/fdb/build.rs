@@ -27,6 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             "-Copt-level=1",
         ])
         .args(["--target", &env::var("TARGET")?])
+        .args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")))
         .arg(format!("{SOURCES}/lib.rs"))
         .arg("--out-dir")
         .arg(&directory)

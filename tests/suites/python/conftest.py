@@ -6,12 +6,12 @@ import http.client
 import os
 import pathlib
 import re
-import tomllib
 import uuid
 
 import penstock
 import pytest
 import suite
+from penstock._cluster import tomllib
 
 
 @pytest.fixture(scope="session")

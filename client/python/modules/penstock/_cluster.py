@@ -1,8 +1,13 @@
 """Finds the managers of a cluster, as `penstock mount` does."""
 
 import os
-import tomllib
+import sys
 from pathlib import Path
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
 
 
 def file(given: str | os.PathLike[str] | None) -> Path:

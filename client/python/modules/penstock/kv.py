@@ -8,7 +8,7 @@ import hashlib
 import os
 import weakref
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from penstock import _core, _process
 from penstock._batches import Batch, Dispatcher
@@ -16,6 +16,7 @@ from penstock.client import Client
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, StrOrBytesPath, WriteableBuffer
+    from typing_extensions import Self
 
 __all__ = ["Batch", "BatchClient", "Completion", "Store"]
 
@@ -71,7 +72,7 @@ class Store:
         # At the end of the program, other handlers may still use the store. `_process.end` closes it after them.
         weakref.finalize(self, self._dispatcher.stop).atexit = False
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -17,16 +17,15 @@
 //! The application can sleep until a number of I/Os is complete. So a program that waits for a
 //! whole batch is woken once.
 
+#[cfg(loom)]
+mod model;
+
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
-    sync::atomic::{
-        Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst},
-        fence,
-    },
+    sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst},
     time::Duration,
 };
 
-use mapping::Mapping;
 use rustix::{
     fs::{
         FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, fstat, ftruncate,
@@ -34,6 +33,10 @@ use rustix::{
     },
     io::Errno,
 };
+#[cfg(loom)]
+use {loom::sync::atomic::fence, model::Mapping};
+#[cfg(not(loom))]
+use {mapping::Mapping, std::sync::atomic::fence};
 
 /// The most entries of a ring. Some programs have one for each piece of a large transfer.
 pub const ENTRIES_MAX: u32 = 1 << 20;
