@@ -21,9 +21,8 @@ def cluster_boots_late():
         cluster.mount.chmod(0o1777)
         penstock("admin", "access", "create", "gone", "gone.toml")
         penstock("admin", "access", "remove", "gone")
-        (cluster.mount / "tree").mkdir()
-        (cluster.mount / "tree/file").write_text("inside")
         penstock("admin", "tree", "create", "/tree")
+        (cluster.mount / "tree/file").write_text("inside")
         penstock("admin", "access", "create", "tree", "tree.toml", "--tree", "/tree", "--keep-root")
         os.mkdir("refused")
         assert attempt(PROGRAM, "mount", "refused", "--cluster", "gone.toml", "-o", "wait=forever")[0] == 1

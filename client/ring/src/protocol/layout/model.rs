@@ -80,7 +80,9 @@ fn entries_are_whole_also_when_their_slot_is_used_again() {
         }
         true
     };
-    loom::model(move || drop(race(application, daemon)));
+    loom::model(move || {
+        race(application, daemon);
+    });
 }
 
 #[test]
