@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args as ClapArgs, Subcommand};
 use common::{env::Env, shutdown};
 use serde::Serialize;
-use storage::disk_check::{CheckError, CheckProgress, DiskReport, Repair, check_disk};
+use storage::disk_check::{CheckError, CheckProgress, DiskProblem, DiskReport, Repair, check_disk};
 use types::{
     id::DiskIndex,
     job::{Goal, Scope},
@@ -227,7 +227,7 @@ async fn check(env: &Env, args: &DiskCheckArgs, json: bool) -> anyhow::Result<()
 /// Fails the command if problems remain.
 fn verdict(dir: &Path, report: &DiskReport, repair: Repair) -> anyhow::Result<()> {
     let left = report.problems.iter().filter(|problem| !problem.repaired);
-    let left = left.count();
+    let (is_only_horizon, left) = (left.clone().all(DiskProblem::is_of_horizon), left.count());
     if let Some(refusal) = &report.refusal {
         bail!("repair the disk {}: {refusal}", dir.display());
     }
@@ -235,6 +235,9 @@ fn verdict(dir: &Path, report: &DiskReport, repair: Repair) -> anyhow::Result<()
         return Ok(());
     }
     let advice = match repair {
+        _ if is_only_horizon => {
+            "only its list of removed files is damaged; start the node, which repairs that by itself"
+        }
         Repair::No | Repair::Safe => {
             "if other replicas serve, `--repair --drop-damaged` drops the damaged chunks, and the node gets them back when it \
              starts; `penstock admin disk check --help` explains which data this can lose"
@@ -313,7 +316,7 @@ fn show(done: u64, total: u64) {
 
 #[cfg(test)]
 mod tests {
-    use storage::disk_check::{DiskProblem, ProblemKind};
+    use storage::disk_check::ProblemKind;
     use types::{
         id::{InodeId, TargetId},
         version::ChunkVersion,
@@ -368,6 +371,10 @@ mod tests {
         let refused = verdict(dir, &report, Repair::Safe).unwrap_err();
         assert!(refused.to_string().contains("the log"));
         report.refusal = None;
+        let mut horizon = damaged();
+        (horizon.problems[0].inode, horizon.problems[0].index) = (Some(InodeId(0)), Some(0));
+        let error = verdict(dir, &horizon, Repair::No).unwrap_err().to_string();
+        assert!(error.contains("start the node") && !error.contains("--drop-damaged"));
         report.problems[0].repaired = true;
         assert!(verdict(dir, &report, Repair::DropDamaged).is_ok());
         assert!(lines(&report).contains(&"repaired: chunk 7.3".to_owned()));

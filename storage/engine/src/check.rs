@@ -42,7 +42,10 @@ use crate::{
     stored::ChunkKey,
 };
 
-pub use self::report::{DiskProblem, DiskReport, ProblemKind};
+pub use self::{
+    repair::UNKNOWN_HORIZON,
+    report::{DiskProblem, DiskReport, ProblemKind},
+};
 
 /// What a check may change on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

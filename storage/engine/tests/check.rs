@@ -11,15 +11,19 @@ use std::{
 
 use common::{buf::BufPool, env::Env};
 use engine::{
-    BLOCK_BYTES, Change, DeviceKind, Engine, EngineConfig,
+    BLOCK_BYTES, Change, ChunkKey, DeviceKind, Engine, EngineConfig,
     check::{
-        CheckError, CheckProgress, DiskProblem, DiskReport, ProblemKind, Repair, check_disk,
-        check_on,
+        CheckError, CheckProgress, DiskProblem, DiskReport, ProblemKind, Repair, UNKNOWN_HORIZON,
+        check_disk, check_on,
     },
     device::{Device, FileId},
     meta_store::{MetaStore, fjall::FjallStore},
 };
-use types::{chunk::Update, id::ChainId, version::ChunkVersion};
+use types::{
+    chunk::{ChunkId, Update},
+    id::ChainId,
+    version::ChunkVersion,
+};
 
 use crate::support::{
     MemDisk, TARGET, apply, config, engine_with, key, pattern, put, read_all, request, slot_config,
@@ -267,13 +271,27 @@ impl RealDisk {
         panic!("the directory is still in use");
     }
 
-    fn flip(&self, engine: &Engine, index: u32) -> impl FnOnce() + use<> {
-        let position = *engine.positions(key(index)).first().unwrap();
+    fn flip(&self, engine: &Engine, key: ChunkKey) -> impl FnOnce() + use<> {
+        let position = *engine.positions(key).first().unwrap();
         let path = self
             .dir
             .path()
             .join(format!("groups/{}.dat", position.group));
         move || flip(&path, position.offset() as usize)
+    }
+
+    async fn spoil_record(&self, key: ChunkKey) {
+        let store = FjallStore::open(&self.env, self.dir.path(), 1 << 20)
+            .await
+            .unwrap();
+        let mut name = vec![b'C'];
+        name.extend(TARGET.0.to_be_bytes());
+        name.extend(key.chunk.to_bytes());
+        store
+            .write(vec![(name, Some(vec![0xff; 9]))])
+            .await
+            .unwrap();
+        store.close().await;
     }
 
     /// Every file with its content.
@@ -346,23 +364,12 @@ async fn a_check_changes_no_byte_and_a_safe_repair_loses_nothing() {
 async fn only_damaged_chunks_are_dropped_and_only_on_request() {
     let (disk, engine) = RealDisk::new().await;
     fill(&engine).await;
-    let (rot, rot_below) = (disk.flip(&engine, 0), disk.flip(&engine, 3));
+    let (rot, rot_below) = (disk.flip(&engine, key(0)), disk.flip(&engine, key(3)));
     engine.close().await;
     drop(engine);
     // One record cannot be decoded, one chunk is damaged, and one has an intact pending version
     // above the damaged one.
-    let store = FjallStore::open(&disk.env, disk.dir.path(), 1 << 20)
-        .await
-        .unwrap();
-    let mut name = vec![b'C'];
-    name.extend(TARGET.0.to_be_bytes());
-    name.extend(key(9).chunk.to_bytes());
-    store
-        .write(vec![(name, Some(vec![0xff; 9]))])
-        .await
-        .unwrap();
-    store.close().await;
-    drop(store);
+    disk.spoil_record(key(9)).await;
     rot();
     rot_below();
     let found = disk.check(Repair::No).await;
@@ -406,6 +413,32 @@ async fn only_damaged_chunks_are_dropped_and_only_on_request() {
     engine.close().await;
     drop(engine);
     assert!(disk.check(Repair::No).await.is_sound());
+}
+
+/// Without it, the chain would accept late writes to removed files (protocol GW1).
+#[tokio::test]
+async fn a_repair_leaves_no_target_without_a_horizon() {
+    let (disk, engine) = RealDisk::new().await;
+    let horizon = ChunkKey {
+        target: TARGET,
+        chunk: ChunkId::HORIZON,
+    };
+    put(&engine, horizon, 1, 0, &pattern(1, 70_000)).await;
+    let rot = disk.flip(&engine, horizon);
+    engine.close().await;
+    drop(engine);
+    rot();
+    let report = disk.check(Repair::DropDamaged).await;
+    assert!(matches!(&report.problems[..], [it] if it.is_of_horizon() && !it.repaired));
+    let engine = disk.open().await;
+    assert_eq!(engine.get(horizon).unwrap().unwrap().length, 70_000);
+    engine.close().await;
+    drop(engine);
+    disk.spoil_record(horizon).await;
+    assert_eq!(disk.check(Repair::DropDamaged).await.refusal, None);
+    let engine = disk.open().await;
+    assert_eq!(read_all(&engine, horizon).await.unwrap(), UNKNOWN_HORIZON);
+    engine.close().await;
 }
 
 #[tokio::test]

@@ -71,6 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_repair_of_a_disk_writes_the_unknown_horizon() {
+        let encoded = types::codec::encode(&Horizon::unknown());
+        assert_eq!(encoded, engine::check::UNKNOWN_HORIZON);
+    }
+
+    #[test]
     fn it_covers_all_that_was_announced_but_not_the_next_ids_of_any_server() {
         let (mut horizon, id) = (Horizon::default(), |block, index| {
             InodeId(block * InodeId::BLOCK + index)

@@ -277,6 +277,39 @@ async fn an_old_disk_neither_wins_nor_loses_by_a_damaged_horizon() {
 }
 
 #[tokio::test]
+async fn a_damaged_horizon_does_not_stop_a_merge() {
+    for order in [[1, 2], [2, 1]] {
+        let meta = Shutdown::new();
+        let (cluster, _server) = with_forgotten_files(2, &meta).await;
+        cluster.kill(2).await;
+        cluster.set_chain(&[(1, Serving), (2, Offline)]);
+        cluster.write(1, of(7), 0, b"at 1").await.unwrap();
+        cluster.kill(1).await;
+        cluster.start_node(2).await;
+        cluster.wait_local(2, LocalState::Online).await;
+        cluster.set_chain(&[(2, Serving), (1, Offline)]);
+        cluster.write(2, of(50), 0, b"at 2").await.unwrap();
+        // One more version. With two, this target would win without a merge.
+        let (node, target) = (cluster.node(2).node.clone(), cluster.target(2));
+        let horizon = target.forgotten.lock().horizon.clone();
+        let deadline = node.env.now() + Duration::from_secs(60);
+        crate::serve::horizon::write(&node, &target, &horizon, deadline)
+            .await
+            .unwrap();
+        drop((node, target));
+        rot(&cluster, 2, ChunkId::HORIZON).await;
+        cluster.kill(2).await;
+        cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+        let winner = continue_with_higher_sum(&cluster, order).await;
+        for (file, content) in [(7, b"at 1"), (50, b"at 2")] {
+            let read = cluster.read(winner, of(file), ReadMode::Linearizable);
+            assert_eq!(read.await.unwrap().0, content, "{order:?}");
+        }
+        assert_eq!(cluster.contents(1), cluster.contents(2));
+    }
+}
+
+#[tokio::test]
 async fn a_removal_that_finds_the_horizon_damaged_goes_on_with_that_in_memory() {
     let meta = Shutdown::new();
     let (cluster, _server) = with_forgotten_files(1, &meta).await;

@@ -63,6 +63,12 @@ impl DiskProblem {
         }
     }
 
+    /// Whether it is damaged content of the list of removed files, which only a running node
+    /// repairs (protocol GW1).
+    pub fn is_of_horizon(&self) -> bool {
+        self.version.is_some() && self.key().is_some_and(|it| it.chunk == ChunkId::HORIZON)
+    }
+
     /// The affected chunk.
     pub(super) fn key(&self) -> Option<ChunkKey> {
         let chunk = ChunkId {
