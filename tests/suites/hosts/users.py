@@ -76,6 +76,8 @@ def logs_are_uploaded():
         modes |= {"48151/job.out": "a", "tmp-model/part": "a", "allocated": "w"}
         files = {name: open(top / name, mode) for name, mode in modes.items()}
         files["allocated"].truncate(1 << 20)
+        short = open(top / "short", "wb", buffering=0)
+        short.write(b"header"), short.truncate(1000), os.fsync(short)
         (top / "continued").chmod(0o600)
 
         def write_until(what, look):
@@ -98,7 +100,8 @@ def logs_are_uploaded():
             penstock("admin", "dataset", "refresh", "/run")
         write_until("the names of the others", lambda: "it is in use" in status())
         assert status().startswith("healthy") and "not only appended to" in penstock("admin", "dataset", "list", "--uploads")
-        assert not uploaded("allocated") and not uploaded("tmp-model/part")
+        assert not any(map(uploaded, ["allocated", "short", "tmp-model/part"]))
+        files["short"] = short
         assert [uploaded(it) for it in ("restarted", "removed", "database", "latest", "model.tmp", "step-1/shard")] == ["first run\n"] * 2 + [""] * 4
         for file in files.values():
             file.close()
