@@ -42,10 +42,7 @@ use crate::{
     stored::ChunkKey,
 };
 
-pub use self::{
-    repair::UNKNOWN_HORIZON,
-    report::{DiskProblem, DiskReport, ProblemKind},
-};
+pub use self::report::{DiskProblem, DiskReport, ProblemKind};
 
 /// What a check may change on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

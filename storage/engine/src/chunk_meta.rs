@@ -180,6 +180,26 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    /// A chunk whose first version is empty and committed.
+    pub(crate) fn without_bytes() -> Self {
+        let head = StoredHead {
+            version: ChunkVersion(1),
+            chain_version: ChainVersion(1),
+            exists: true,
+            length: 0,
+            checksum: Checksum::of(&[]),
+            tag: None,
+            seconds: 0,
+        };
+        Self {
+            committed: Some(Arc::new(Version {
+                head: head.into(),
+                content: None,
+            })),
+            pending: None,
+        }
+    }
+
     pub(crate) fn versions(&self) -> impl Iterator<Item = &Arc<Version>> {
         self.committed.iter().chain(&self.pending)
     }

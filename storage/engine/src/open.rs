@@ -19,12 +19,14 @@ use std::{
 use common::{buf::BufPool, env::Env};
 use futures::future::try_join_all;
 use tokio::sync::Notify;
+use types::chunk::ChunkId;
 
 use self::recovery::{Problems, Rebuilt};
 use crate::{
     checkpoint::Checkpointer,
     chunk_meta::{
-        CHUNK_PREFIX, RecordKey, RecordValue, TARGET_PREFIX, decode_log_start, encode_log_start,
+        CHUNK_PREFIX, Record, RecordKey, RecordValue, TARGET_PREFIX, decode_log_start,
+        encode_log_start,
     },
     config::EngineConfig,
     device::{Device, FileId, watched::WatchedDevice},
@@ -118,6 +120,13 @@ pub(crate) async fn open(
         Contradictions::Drop => problems.take_chunks(),
     };
     problems.into_result()?;
+    for &key in &dropped {
+        // A target without a horizon would take the files that it has forgotten for new ones. The
+        // empty one covers all ids, and is stored by the same checkpoint as the drops (GW1).
+        if key.chunk == ChunkId::HORIZON && rebuilt.state.targets.contains_key(&key.target) {
+            rebuilt.state.replace(key, Some(Record::without_bytes()));
+        }
+    }
     if log_entries > 0 {
         sync_log(slots.device(), &log_files).await?;
     }

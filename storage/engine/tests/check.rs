@@ -13,8 +13,8 @@ use common::{buf::BufPool, env::Env};
 use engine::{
     BLOCK_BYTES, Change, ChunkKey, DeviceKind, Engine, EngineConfig,
     check::{
-        CheckError, CheckProgress, DiskProblem, DiskReport, ProblemKind, Repair, UNKNOWN_HORIZON,
-        check_disk, check_on,
+        CheckError, CheckProgress, DiskProblem, DiskReport, ProblemKind, Repair, check_disk,
+        check_on,
     },
     device::{Device, FileId},
     meta_store::{MetaStore, fjall::FjallStore},
@@ -435,9 +435,14 @@ async fn a_repair_leaves_no_target_without_a_horizon() {
     engine.close().await;
     drop(engine);
     disk.spoil_record(horizon).await;
-    assert_eq!(disk.check(Repair::DropDamaged).await.refusal, None);
+    let report = disk.check(Repair::DropDamaged).await;
+    assert!(report.is_sound() && report.refusal.is_none());
+    // The checkpoint that drops the record has stored the new one, so a kill leaves one of the two.
+    assert!(disk.check(Repair::No).await.is_sound());
     let engine = disk.open().await;
-    assert_eq!(read_all(&engine, horizon).await.unwrap(), UNKNOWN_HORIZON);
+    let meta = engine.get(horizon).unwrap().unwrap();
+    assert!(meta.exists && meta.commit_version.0 > 0);
+    assert!(read_all(&engine, horizon).await.unwrap().is_empty());
     engine.close().await;
 }
 

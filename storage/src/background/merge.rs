@@ -12,7 +12,6 @@ use types::{
     chain::Chain,
     checksum::Checksum,
     chunk::{ChunkId, PendingMeta, Update},
-    codec,
     id::TargetId,
     layout::CHUNK_SIZE_MAX,
     node::NodeStatus,
@@ -212,7 +211,7 @@ impl Merge<'_> {
             return Ok(Horizon::default());
         };
         match self.read(ChunkId::HORIZON, length).await {
-            Ok((_, content)) => Ok(codec::decode(&content).unwrap_or_else(|_| Horizon::unknown())),
+            Ok((_, content)) => Ok(Horizon::decode(&content).unwrap_or_else(Horizon::unknown)),
             Err(status) if status.code == StatusCode::ChunkCorrupt => Ok(Horizon::unknown()),
             Err(status) => Err(status),
         }

@@ -4,7 +4,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use types::{codec::Versioned, id::InodeId, stored_namespace};
+use types::{
+    codec::{self, Versioned},
+    id::InodeId,
+    stored_namespace,
+};
 
 /// Each metadata server uses one block of ids at a time, so this is more than there are servers.
 const BLOCKS_MAX: usize = 64;
@@ -34,6 +38,15 @@ impl Horizon {
         Self {
             first_block: u64::MAX,
             ..Self::default()
+        }
+    }
+
+    /// `None` for invalid content. The repair of a disk leaves the chunk empty if it cannot read
+    /// its record.
+    pub(crate) fn decode(content: &[u8]) -> Option<Self> {
+        match content {
+            [] => Some(Self::unknown()),
+            _ => codec::decode(content).ok(),
         }
     }
 
@@ -71,12 +84,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_repair_of_a_disk_writes_the_unknown_horizon() {
-        let encoded = types::codec::encode(&Horizon::unknown());
-        assert_eq!(encoded, engine::check::UNKNOWN_HORIZON);
-    }
-
-    #[test]
     fn it_covers_all_that_was_announced_but_not_the_next_ids_of_any_server() {
         let (mut horizon, id) = (Horizon::default(), |block, index| {
             InodeId(block * InodeId::BLOCK + index)
@@ -89,7 +96,7 @@ mod tests {
             ]);
             assert!((1..=block).all(|it| horizon.covers(id(it, 9))));
             assert!(!(block.saturating_sub(60)..block + 9).any(|it| horizon.covers(id(it, 10))));
-            assert!(types::codec::encode(&horizon).len() < 1100);
+            assert!(codec::encode(&horizon).len() < 1100);
         }
         assert!(!Horizon::unknown().covers(stored_namespace::FIRST_ID));
     }

@@ -175,7 +175,7 @@ pub(crate) async fn follow_horizon(
     let found = match version.0 {
         0 => Some(Horizon::default()),
         _ => match engine.read(key, ReadVersion::Committed, 0, u32::MAX).await {
-            Ok(read) => codec::decode(&read.data).ok(),
+            Ok(read) => Horizon::decode(&read.data),
             Err(error) => {
                 node.report_damage(target, key.chunk, &error.into());
                 Some(target.forgotten.lock().horizon.clone())

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use common::{buf::SharedBuf, env::Instant};
 use types::{
     chunk::{ChunkId, ChunkMeta},
-    codec,
     rpc::storage::{Change, ForwardReply, ForwardRequest, UpdateDone},
     status::{Status, StatusCode},
     target::PublicState,
@@ -117,11 +116,10 @@ pub(crate) async fn forward(
 /// Other content in the chunk of the horizon would raise its version, and this target would then
 /// refuse all new chunks of its predecessor.
 fn check_horizon(request: &ForwardRequest, payload: Option<&[u8]>) -> Result<(), Status> {
-    let is_horizon = |bytes| codec::decode::<Horizon>(bytes).is_ok();
     if request.chunk == ChunkId::HORIZON
         && request.change.is_some()
         && !(matches!(request.change, Some(Change::Replace { .. }))
-            && payload.is_some_and(is_horizon))
+            && Horizon::decode(payload.unwrap_or_default()).is_some())
     {
         let why = "the chunk of the horizon takes only a whole horizon";
         return Err(Status::new(StatusCode::InvalidArgument, why).refused());

@@ -3,16 +3,19 @@
 use std::{ops::Range, time::Duration};
 
 use common::shutdown::Shutdown;
+use engine::UpdateRequest;
 use types::{
+    checksum::Checksum,
     chunk::{ChunkId, Update},
     id::InodeId,
+    layout::CHUNK_SIZE_MIN,
     rpc::storage::{
         Change, ForwardRequest, ForwardUpdate, Marker, ReadMode, Removal, RemoveFiles, SealLayers,
         SealRequest,
     },
     status::StatusCode,
     target::LocalState,
-    version::ChunkVersion,
+    version::{ChainVersion, ChunkVersion},
 };
 
 use super::{
@@ -274,6 +277,56 @@ async fn an_old_disk_neither_wins_nor_loses_by_a_damaged_horizon() {
             assert_eq!(late.unwrap_err().code, StatusCode::Sealed);
         }
     }
+}
+
+/// The repair of a disk leaves such a horizon instead of an invalid record.
+#[tokio::test]
+async fn an_empty_horizon_covers_all_files_and_passes_through_a_resync() {
+    let meta = Shutdown::new();
+    let (cluster, _server) = with_forgotten_files(2, &meta).await;
+    cluster.kill(2).await;
+    cluster.set_chain(&[(1, Serving), (2, Offline)]);
+    let (engine, key) = (cluster.engine(1), cluster.target(1).key(ChunkId::HORIZON));
+    let (update_version, chain_version) = (ChunkVersion(1), ChainVersion(1));
+    let empty = UpdateRequest {
+        key,
+        chunk_size: CHUNK_SIZE_MIN,
+        change: engine::Change::Replace { length: 0 },
+        update_version,
+        chain_version,
+        tag: None,
+        payload: None,
+        payload_checksum: Checksum::of(&[]),
+    };
+    engine.drop_chunk(key).await.unwrap();
+    engine.update(empty).await.unwrap();
+    let committed = engine.commit(key, update_version, chain_version).await;
+    committed.unwrap();
+    engine.sync().await.unwrap();
+    drop(engine);
+    cluster.kill(1).await;
+    cluster.set_chain(&[(1, LastServing), (2, Offline)]);
+    for node in [1, 2] {
+        cluster.start_node(node).await;
+        cluster.wait_local(node, LocalState::Online).await;
+    }
+    cluster.set_chain(&[(1, Serving), (2, Syncing)]);
+    cluster.wait_local(2, LocalState::UpToDate).await;
+    assert_eq!(
+        cluster
+            .engine(2)
+            .get(cluster.target(2).key(key.chunk))
+            .unwrap()
+            .unwrap()
+            .length,
+        0
+    );
+    for (head, other) in [(1, 2), (2, 1)] {
+        cluster.set_chain(&[(head, Serving), (other, Serving)]);
+        let late = cluster.write(head, of(11), 0, b"late").await;
+        assert_eq!(late.unwrap_err().code, StatusCode::Sealed);
+    }
+    cluster.write(2, of(7), 0, b"new").await.unwrap();
 }
 
 #[tokio::test]

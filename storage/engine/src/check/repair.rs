@@ -16,18 +16,13 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use common::{buf::BufPool, data_dir::DataDir, env::Env};
 use futures::{StreamExt as _, stream};
-use types::{
-    checksum::Checksum,
-    chunk::ChunkId,
-    layout::CHUNK_SIZE_MIN,
-    version::{ChainVersion, ChunkVersion},
-};
+use types::chunk::ChunkId;
 
 use super::{CheckError, CheckProgress, DiskReport, ProblemKind, Repair, damaged};
 use crate::{
     config::EngineConfig,
     device::{FileId, files::Files},
-    engine::{Change, Engine, UpdateRequest},
+    engine::Engine,
     error::{EngineError, OpenError},
     open::Contradictions,
     stored::ChunkKey,
@@ -37,8 +32,6 @@ use crate::{
 const CONCURRENCY: usize = 64;
 /// Memory for unused buffers.
 const BUFFER_BYTES: usize = 16 << 20;
-/// The content of a horizon that covers all ids (protocol GW1).
-pub const UNKNOWN_HORIZON: [u8; 16] = *b"\x01\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\0";
 
 /// Repairs the problems in the report, and adds the performed actions to it.
 ///
@@ -66,14 +59,13 @@ pub(super) async fn repair(
         Repair::DropDamaged => Contradictions::Drop,
     };
     let buffers = BufPool::new(BUFFER_BYTES);
-    let engine = Engine::open_in(env, data_dir, config, buffers.clone(), contradictions).await?;
+    let engine = Engine::open_in(env, data_dir, config, buffers, contradictions).await?;
     if report.log_entries > 0 {
         let entries = report.log_entries;
         let done = format!("wrote {entries} entries of the log into the record store");
         report.actions.push(done);
     }
     if repair == Repair::DropDamaged {
-        replace_dropped_horizons(&engine, &buffers, report).await;
         note_dropped_records(report);
         drop_damaged(&engine, progress, report).await;
     }
@@ -120,41 +112,17 @@ fn unusable(report: &DiskReport) -> BTreeSet<ChunkKey> {
         .collect()
 }
 
-/// A target without a horizon would take the files that it has forgotten for new ones.
-async fn replace_dropped_horizons(engine: &Engine, buffers: &BufPool, report: &mut DiskReport) {
-    let (update_version, chain_version) = (ChunkVersion(1), ChainVersion(1));
-    let dropped = unusable(report).into_iter();
-    for key in dropped.filter(|key| key.chunk == ChunkId::HORIZON) {
-        let request = UpdateRequest {
-            key,
-            chunk_size: CHUNK_SIZE_MIN,
-            change: Change::Replace { length: 16 },
-            update_version,
-            chain_version,
-            tag: None,
-            payload: Some(buffers.copy_from(&UNKNOWN_HORIZON).freeze()),
-            payload_checksum: Checksum::of(&UNKNOWN_HORIZON),
-        };
-        let replace = async {
-            engine.update(request).await?;
-            engine.commit(key, update_version, chain_version).await?;
-            engine.sync().await
-        };
-        if let Err(error) = replace.await {
-            report.refusal = Some(format!(
-                "the list of removed files is lost, so replace this disk: {error}"
-            ));
-        }
-    }
-}
-
 /// Reports the chunks that were dropped when the disk was opened.
 fn note_dropped_records(report: &mut DiskReport) {
     for key in unusable(report) {
         let ChunkKey { target, chunk } = key;
         settle(report, key, |_| true);
+        let verb = match chunk {
+            ChunkId::HORIZON => "emptied",
+            _ => "dropped",
+        };
         report.actions.push(format!(
-            "dropped chunk {chunk} of target {target}: its record was invalid"
+            "{verb} chunk {chunk} of target {target}: its record was invalid"
         ));
     }
 }
