@@ -73,7 +73,7 @@ impl Chunks {
     /// Opens the file and reads its first chunks, so that the next ones are fetched.
     async fn prepared(&self) -> HandleId {
         let handle = self.prepared_without_data().await;
-        assert!(self.memory() >= 3 << 20);
+        assert!(self.memory() >= 2 << 20);
         handle
     }
 
@@ -225,16 +225,16 @@ async fn after_a_write_programs_read_what_was_written() {
 async fn a_fetch_that_began_before_a_write_is_not_used_after_it() {
     let chunks = chunks().await;
     let handle = chunks.fixture.open(Access::ReadWrite).await;
-    chunks.read_all(handle, 0..4).await;
+    chunks.read_all(handle, 0..6).await;
     // This read starts the fetch of the next chunk.
-    chunks.read(handle, 4).await;
+    chunks.read(handle, 6).await;
     assert!(chunks.memory() > 0);
     let written = vec![b'b'; MIB as usize];
     chunks
         .fixture
-        .write(handle, u64::from(5 * MIB), &written)
+        .write(handle, u64::from(7 * MIB), &written)
         .await;
-    assert_eq!(chunks.read(handle, 5).await, b'b');
+    assert_eq!(chunks.read(handle, 7).await, b'b');
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,9 +5,9 @@
 //!
 //! - **Runs**: reads that adjoin each other, in either direction. The kernel sends several requests
 //!   in parallel, so they arrive in any order; a run consists of all that touch. Nothing is fetched
-//!   before a run is longer than [`BURST_READS`] of its longest reads, because the kernel answers a
-//!   single page fault with up to four requests. Then at most as much is fetched ahead as the run
-//!   has read since. So a run that ends has fetched little in vain.
+//!   before a run is longer than [`BURST_READS`] of its longest reads, because the kernel asks for
+//!   more than a program uses. Then at most as much is fetched ahead as the run has read since. So
+//!   a run that ends has fetched little in vain.
 //! - **Strides**: reads of the same length at a constant distance, forwards or backwards, from the
 //!   fourth one on.
 //!
@@ -32,8 +32,9 @@ const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// their arrival got little read-ahead.
 const REACH_START: u64 = 4;
 const REACH_MAX: u64 = 16;
-/// The number of requests that one page fault of a mapped file can cause with `-o readahead=4096`.
-const BURST_READS: u64 = 4;
+/// The number of requests that a program causes when it uses 4 MiB of a mapped file: the kernel
+/// reads two more around them. A single page fault causes four with `-o readahead=4096`.
+const BURST_READS: u64 = 6;
 /// Steps of equal length that make a stride.
 const STEPS_MIN: u64 = 3;
 /// How many runs and strides are remembered, and for how many reads a long run is preferred to a
@@ -288,10 +289,17 @@ impl Pattern {
             return Vec::new();
         }
         let mut wanted: Vec<_> = iter::from_fn(|| run.next(window, file_end)).collect();
-        // Some of it may have been read already, out of order or by another program.
-        wanted.retain(|piece| {
-            let overlaps = |run: &Run| run.start < piece.end && piece.start < run.end;
-            !self.runs.iter().any(overlaps)
+        // Some of it may have been read already, out of order or by another program. The rest of
+        // such a piece stays, because a read of which some is missing is read twice.
+        wanted.retain_mut(|piece| {
+            for other in &self.runs {
+                if other.start <= piece.start {
+                    piece.start = piece.start.max(other.end);
+                } else {
+                    piece.end = piece.end.min(other.start);
+                }
+            }
+            !piece.is_empty()
         });
         wanted
     }

@@ -97,7 +97,7 @@ fn mapped_backwards(start: u64, end: u64) -> Vec<Range<u64>> {
 fn files_that_are_read_in_order_are_fetched_ahead() {
     for length in [16 * KIB, 128 * KIB, 512 * KIB, MIB] {
         let replay = Replay::of(in_order(0, 64 * MIB, length), 64 * MIB);
-        assert!(replay.hits >= 59 * MIB, "{length}: {replay:?}");
+        assert!(replay.hits >= 57 * MIB, "{length}: {replay:?}");
         assert_eq!(replay.twice, 0, "{length}");
         // Nothing behind the end.
         assert!(replay.ready.is_empty());
@@ -126,8 +126,8 @@ fn as_much_is_fetched_as_was_read_up_to_the_limit() {
         pieces.push((pattern.runs[0].fetched_to - end) / MIB);
         pattern.note_use();
     }
-    assert_eq!(pieces[..8], [0, 0, 0, 0, 1, 2, 3, 4]);
-    assert_eq!(pieces[20..], [REACH_MAX; 20]);
+    assert_eq!(pieces[..10], [0, 0, 0, 0, 0, 0, 1, 2, 3, 4]);
+    assert_eq!(pieces[22..], [REACH_MAX; 18]);
 }
 
 #[test]
@@ -137,6 +137,28 @@ fn one_page_fault_is_no_pattern() {
     let reads = faults.flat_map(|at| in_order(at, at + 4 * MIB, MIB));
     let replay = Replay::of(reads, 1024 * GIB);
     assert_eq!(replay.fetched, 0);
+}
+
+/// What Linux sends when a program copies a tensor of a mapped file, with 1 MiB of read-ahead.
+fn mapped_forwards(start: u64, length: u64) -> Vec<Range<u64>> {
+    in_order(start - MIB / 2, start + length + 3 * MIB / 2, MIB)
+}
+
+#[test]
+fn nothing_is_fetched_behind_small_tensors() {
+    let starts = [40, 16, 88, 64, 28].map(|mib| mib * MIB);
+    let reads = starts.map(|start| mapped_forwards(start, 4 * MIB));
+    assert_eq!(Replay::of(reads.concat(), GIB).fetched, 0);
+}
+
+#[test]
+fn the_gap_before_an_earlier_tensor_is_fetched_completely() {
+    let earlier = mapped_forwards(20 * MIB + 64 * KIB, 4 * MIB);
+    let gap_end = earlier[0].start;
+    let mut reads = [earlier, mapped_forwards(4 * MIB, 14 * MIB)].concat();
+    reads.push(reads[reads.len() - 1].end..gap_end);
+    let replay = Replay::of(reads, GIB);
+    assert_eq!((replay.hits, replay.twice), (9 * MIB + 64 * KIB, 0));
 }
 
 #[test]
