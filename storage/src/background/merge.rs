@@ -170,7 +170,11 @@ impl Merge<'_> {
         newer.retain(|it| it.0 != ChunkId::HORIZON || !their_horizon.is_unknown());
         let sum = self.target.version_sum.load(Ordering::SeqCst);
         let (mut sum, is_behind) = match mine.latest.zip(theirs.latest) {
-            None if self.gain == 0 => (sum, theirs.latest.is_some()),
+            // If nothing differs, a known horizon is to replace a lost one.
+            None if self.gain == 0 => (
+                sum,
+                theirs.latest.is_some() || mine.latest.is_none() && !their_horizon.is_unknown(),
+            ),
             Some(_) if self.gain == 0 && mine.is_undone_before(&theirs) => {
                 (sum.saturating_sub(mine.pending), true)
             }

@@ -121,6 +121,19 @@ impl Surplus {
         other: Option<&ChunkMeta>,
     ) -> Option<u32> {
         let (new, old) = (newest(own?), other.map(newest));
+        let is_horizon = own?.id == ChunkId::HORIZON;
+        // The repair that has emptied a horizon has also lost its version (GW1).
+        if is_horizon
+            && old
+                .as_ref()
+                .is_some_and(|it| it.length.min(new.length) == 0)
+        {
+            return None;
+        }
+        // Its versions begin again after that, so a higher one can be older.
+        let is_older = old
+            .as_ref()
+            .is_some_and(|it| it.chain_version > new.chain_version);
         let lead = new
             .update_version
             .0
@@ -137,7 +150,7 @@ impl Surplus {
         self.pending += u64::from(is_pending);
         if !is_pending || lead > 1 {
             self.has_committed = true;
-            self.has_forgotten |= own?.id == ChunkId::HORIZON && lead > 1;
+            self.has_forgotten |= is_horizon && lead > 1 && !is_older;
             let committed = other.filter(|it| it.commit_version.0 > 0);
             self.has_diverged |= committed.is_some_and(|it| {
                 it.commit_version == new.update_version || it.chain_version > new.chain_version

@@ -24,6 +24,7 @@ use super::{
     failure::{continue_with_higher_sum, leave_pending},
     hostile::forward,
 };
+use crate::replica::horizon::Horizon;
 
 fn of(inode: u64) -> ChunkId {
     ChunkId {
@@ -279,14 +280,9 @@ async fn an_old_disk_neither_wins_nor_loses_by_a_damaged_horizon() {
     }
 }
 
-/// The repair of a disk leaves such a horizon instead of an invalid record.
-#[tokio::test]
-async fn an_empty_horizon_covers_all_files_and_passes_through_a_resync() {
-    let meta = Shutdown::new();
-    let (cluster, _server) = with_forgotten_files(2, &meta).await;
-    cluster.kill(2).await;
-    cluster.set_chain(&[(1, Serving), (2, Offline)]);
-    let (engine, key) = (cluster.engine(1), cluster.target(1).key(ChunkId::HORIZON));
+/// Leaves what the repair of a disk makes of an invalid record of the horizon.
+async fn empty_horizon(cluster: &Cluster, id: u64) {
+    let (engine, key) = (cluster.engine(id), cluster.target(id).key(ChunkId::HORIZON));
     let (update_version, chain_version) = (ChunkVersion(1), ChainVersion(1));
     let empty = UpdateRequest {
         key,
@@ -303,7 +299,80 @@ async fn an_empty_horizon_covers_all_files_and_passes_through_a_resync() {
     let committed = engine.commit(key, update_version, chain_version).await;
     committed.unwrap();
     engine.sync().await.unwrap();
-    drop(engine);
+}
+
+#[tokio::test]
+async fn a_repaired_horizon_does_not_let_an_old_disk_win() {
+    for order in [[1, 2], [2, 1]] {
+        for (repaired, forgets_more) in [(1, false), (2, false), (2, true)] {
+            let meta = Shutdown::new();
+            let (cluster, _server) = with_forgotten_files(2, &meta).await;
+            write(&cluster, 40..41).await;
+            remove(&cluster, 40..41).await;
+            if repaired == 1 {
+                empty_horizon(&cluster, 1).await;
+            }
+            cluster.kill(1).await;
+            cluster.set_chain(&[(2, Serving), (1, Offline)]);
+            cluster.write(2, of(7), 0, b"synced").await.unwrap();
+            if repaired == 2 {
+                empty_horizon(&cluster, 2).await;
+            }
+            if forgets_more {
+                // The horizon is not empty any more, and its version is still the lower one.
+                let (node, target) = (cluster.node(2).node.clone(), cluster.target(2));
+                let deadline = node.env.now() + Duration::from_secs(60);
+                let horizon = Horizon::unknown();
+                let written = crate::serve::horizon::write(&node, &target, &horizon, deadline);
+                written.await.unwrap();
+            }
+            cluster.kill(2).await;
+            cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+            let winner = continue_with_higher_sum(&cluster, order).await;
+            let read = cluster.read(winner, of(7), ReadMode::Linearizable).await;
+            let case = (order, repaired, forgets_more);
+            assert_eq!(
+                read.ok().map(|it| it.0),
+                Some(b"synced".to_vec()),
+                "{case:?}"
+            );
+            assert_eq!(cluster.contents(1), cluster.contents(2));
+            let late = cluster.write(winner, of(11), 0, b"late").await;
+            assert_eq!(late.unwrap_err().code, StatusCode::Sealed);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_repaired_horizon_gives_way_to_a_known_one_unless_its_disk_has_more_data() {
+    for order in [[1, 2], [2, 1]] {
+        for is_chunk_dropped in [false, true] {
+            let meta = Shutdown::new();
+            let (cluster, _server) = with_forgotten_files(2, &meta).await;
+            write(&cluster, 7..8).await;
+            empty_horizon(&cluster, 1).await;
+            if is_chunk_dropped {
+                let key = cluster.target(2).key(of(7));
+                cluster.engine(2).drop_chunk(key).await.unwrap();
+                cluster.engine(2).sync().await.unwrap();
+            }
+            cluster.kill(1).await;
+            cluster.kill(2).await;
+            cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+            let winner = continue_with_higher_sum(&cluster, order).await;
+            assert_eq!(winner, if is_chunk_dropped { 1 } else { 2 }, "{order:?}");
+            assert_eq!(cluster.contents(1), cluster.contents(2));
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_empty_horizon_covers_all_files_and_passes_through_a_resync() {
+    let meta = Shutdown::new();
+    let (cluster, _server) = with_forgotten_files(2, &meta).await;
+    cluster.kill(2).await;
+    cluster.set_chain(&[(1, Serving), (2, Offline)]);
+    empty_horizon(&cluster, 1).await;
     cluster.kill(1).await;
     cluster.set_chain(&[(1, LastServing), (2, Offline)]);
     for node in [1, 2] {
@@ -312,15 +381,7 @@ async fn an_empty_horizon_covers_all_files_and_passes_through_a_resync() {
     }
     cluster.set_chain(&[(1, Serving), (2, Syncing)]);
     cluster.wait_local(2, LocalState::UpToDate).await;
-    assert_eq!(
-        cluster
-            .engine(2)
-            .get(cluster.target(2).key(key.chunk))
-            .unwrap()
-            .unwrap()
-            .length,
-        0
-    );
+    assert_eq!(cluster.meta(2, ChunkId::HORIZON).unwrap().length, 0);
     for (head, other) in [(1, 2), (2, 1)] {
         cluster.set_chain(&[(head, Serving), (other, Serving)]);
         let late = cluster.write(head, of(11), 0, b"late").await;
