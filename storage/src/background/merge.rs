@@ -24,6 +24,7 @@ use types::{
     },
     status::{Status, StatusCode},
     target::PublicState,
+    version::ChunkVersion,
 };
 
 use super::shards;
@@ -38,8 +39,8 @@ use crate::{
     target::Target,
 };
 
-/// A target that lacks more chunks than this has the lower sum anyway.
-const CHUNKS_MAX: usize = 1 << 14;
+/// A target that lacks more chunks than this has the lower sum anyway, unless a horizon is lost.
+const CHUNKS_MAX: usize = if cfg!(test) { 1 << 8 } else { 1 << 14 };
 const PAGE: usize = 1024;
 /// The time for all other targets together. The managers wait longer for a node that runs (DU5).
 const MERGE_LIMIT: Duration = Duration::from_secs(15);
@@ -56,6 +57,15 @@ struct Merge<'a> {
     gain: u64,
     /// The highest sum with which this target loses, if it has to and the sums do not show that.
     sum_max: u64,
+    /// Who continues if the merge fails and the sums do not tell.
+    fallback: Option<Rank>,
+}
+
+/// The result of a comparison, for targets whose sums lack the versions of a lost horizon.
+#[derive(Clone, Copy)]
+enum Rank {
+    Below(u64),
+    Above(u64),
 }
 
 #[derive(Default)]
@@ -66,8 +76,7 @@ struct Comparison {
     newer: Vec<(ChunkId, PendingMeta, u32)>,
     /// The sum of the versions that the other target has records of.
     their_sum: u64,
-    /// The length of its horizon, if it has one.
-    their_horizon: Option<u32>,
+    their_horizon: Horizon,
 }
 
 /// Merges a target that has served last. Only complete comparisons raise its sum of versions, or it
@@ -98,6 +107,7 @@ pub(super) async fn with_others(node: &Node, target: &Target, chain: &Chain) -> 
             deadline,
             gain: 0,
             sum_max,
+            fallback: None,
         };
         merge.run().await?;
         sum_max = merge.sum_max;
@@ -142,6 +152,9 @@ impl Merge<'_> {
             if !may_pass || env.now() >= self.deadline {
                 tracing::warn!(target = self.target.id.0, other = self.other.0, %status,
                     "cannot merge two replicas that have served last; the one with more updates continues");
+                if let Some(rank) = self.fallback {
+                    self.rank(rank);
+                }
                 return Ok(());
             }
             env.sleep(PAUSE).await;
@@ -166,10 +179,21 @@ impl Merge<'_> {
             their_sum,
             their_horizon,
         } = self.compare().await?;
-        let their_horizon = self.read_horizon(their_horizon).await?;
         newer.retain(|it| it.0 != ChunkId::HORIZON || !their_horizon.is_unknown());
+        // A sum lacks the forgotten versions if the horizon is lost, so the comparison decides.
+        let is_ranked =
+            their_horizon.is_unknown() || self.target.forgotten.lock().horizon.is_unknown();
+        let their_sum = their_sum.saturating_add(their_horizon.sum);
+        let rank = |is_behind| match is_behind {
+            true => Rank::Below(their_sum),
+            // The lead orders two targets that are both ahead of a third one.
+            false => Rank::Above(their_sum.saturating_add(mine.lead)),
+        };
+        if is_ranked && self.gain == 0 {
+            self.fallback = (mine.is_lost != theirs.is_lost).then(|| rank(theirs.is_lost));
+        }
         let sum = self.target.version_sum.load(Ordering::SeqCst);
-        let (mut sum, is_behind) = match mine.latest.zip(theirs.latest) {
+        let (sum, is_behind) = match mine.latest.zip(theirs.latest) {
             // If nothing differs, a known horizon is to replace a lost one.
             None if self.gain == 0 => (
                 sum,
@@ -192,28 +216,52 @@ impl Merge<'_> {
                     self.take(chunk, version).await?;
                     self.gain += u64::from(lead);
                 }
+                if theirs.is_lost && their_horizon.is_unknown() {
+                    self.cover_all_files().await?;
+                }
                 self.adopt_channels(naming).await?;
                 // With equal sums, the target that has seen both is the safer choice.
                 (sum + self.gain + 1, false)
             }
         };
-        // A sum lacks the forgotten versions if the horizon is lost, so the comparison decides.
-        if their_horizon.is_unknown() || self.target.forgotten.lock().horizon.is_unknown() {
-            let their_sum = their_sum.saturating_add(their_horizon.sum);
-            if is_behind {
-                self.sum_max = self.sum_max.min(their_sum.saturating_sub(1));
-            } else {
-                sum = sum.max(their_sum.saturating_add(1));
-            }
-        }
         self.target.version_sum.store(sum, Ordering::SeqCst);
+        if is_ranked {
+            self.rank(rank(is_behind));
+        }
         Ok(())
     }
 
-    async fn read_horizon(&self, length: Option<u32>) -> Result<Horizon, Status> {
-        let Some(length) = length else {
-            return Ok(Horizon::default());
+    fn rank(&mut self, rank: Rank) {
+        match rank {
+            Rank::Below(sum) => self.sum_max = self.sum_max.min(sum.saturating_sub(1)),
+            Rank::Above(sum) => {
+                self.target
+                    .version_sum
+                    .fetch_max(sum.saturating_add(1), Ordering::SeqCst);
+            }
+        }
+    }
+
+    /// The horizon of an old disk does not cover what the other target has forgotten since.
+    async fn cover_all_files(&self) -> Result<(), Status> {
+        let own = self
+            .target
+            .disk
+            .engine()?
+            .get(self.target.key(ChunkId::HORIZON))?;
+        let version = own.as_ref().map_or(0, |it| newest(it).update_version.0);
+        let empty = PendingMeta {
+            update_version: ChunkVersion(version.saturating_add(1)),
+            exists: true,
+            length: 0,
+            chain_version: self.chain.version,
+            checksum: Checksum::of(&[]),
+            tag: None,
         };
+        self.take(ChunkId::HORIZON, empty).await
+    }
+
+    async fn read_horizon(&self, length: u32) -> Result<Horizon, Status> {
         match self.read(ChunkId::HORIZON, length).await {
             Ok((_, content)) => Ok(Horizon::decode(&content).unwrap_or_else(Horizon::unknown)),
             Err(status) if status.code == StatusCode::ChunkCorrupt => Ok(Horizon::unknown()),
@@ -244,6 +292,7 @@ impl Merge<'_> {
             Some(FIRST_CHUNK),
             Comparison::default(),
         );
+        let horizon = self.target.forgotten.lock().horizon.clone();
         while let Some(from) = next {
             let request = ListChunksRequest {
                 chain: self.chain.id,
@@ -253,6 +302,10 @@ impl Merge<'_> {
                 limit: u32::MAX,
             };
             let reply = self.ask::<ListChunks>(&request).await?;
+            // It is the first of all chunks.
+            if let Some(first) = reply.chunks.first().filter(|it| it.id == ChunkId::HORIZON) {
+                found.their_horizon = self.read_horizon(newest(first).length).await?;
+            }
             let chunks = engine.list(self.target.id, from, PAGE)?;
             let pages = [
                 Page {
@@ -270,8 +323,8 @@ impl Merge<'_> {
                     page.chunks
                         .get(page.chunks.binary_search_by_key(&id, |it| it.id).ok()?)
                 });
-                found.mine.add(own, other);
-                if let Some((lead, other)) = found.theirs.add(other, own).zip(other)
+                found.mine.add(own, other, &found.their_horizon);
+                if let Some((lead, other)) = found.theirs.add(other, own, &horizon).zip(other)
                     && found.newer.len() <= CHUNKS_MAX
                 {
                     found.newer.push((id, newest(other), lead));
@@ -282,9 +335,6 @@ impl Merge<'_> {
             let listed = &pages[1].chunks;
             let listed = &listed[..listed.partition_point(|it| next.is_none_or(|end| it.id < end))];
             found.their_sum = found.their_sum.saturating_add(version_sum(listed));
-            if let Some(horizon) = listed.iter().find(|it| it.id == ChunkId::HORIZON) {
-                found.their_horizon = Some(newest(horizon).length);
-            }
         }
         Ok(found)
     }
@@ -337,6 +387,10 @@ impl Merge<'_> {
             payload_checksum: Checksum::default(),
         };
         if version.exists {
+            request.change = Change::Replace { length };
+            request.payload_checksum = version.checksum;
+        }
+        if version.exists && length > 0 {
             let (done, content) = self.read(chunk, length).await?;
             if (done.commit_version, done.checksum) != (version.update_version, version.checksum) {
                 return Err(Status::new(
@@ -344,9 +398,7 @@ impl Merge<'_> {
                     format!("chunk {chunk} has changed"),
                 ));
             }
-            request.change = Change::Replace { length };
-            (request.payload, request.payload_checksum) =
-                (Some(content.freeze()), version.checksum);
+            request.payload = Some(content.freeze());
         }
         self.target.set_digest(None);
         self.target.disk.engine()?.update(request).await?;

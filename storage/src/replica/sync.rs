@@ -10,10 +10,11 @@ use std::cmp::Ordering;
 use types::{
     chunk::{ChunkId, ChunkMeta, ContentDigest, PendingMeta},
     id::InodeId,
+    stored_namespace,
     version::ChainVersion,
 };
 
-use crate::replica::update::VERSION_MAX;
+use crate::replica::{horizon::Horizon, update::VERSION_MAX};
 
 /// A page of chunks: all chunks from its start up to `complete_below`.
 #[derive(Clone, Debug)]
@@ -96,6 +97,10 @@ pub(crate) struct Surplus {
     pub(crate) latest: Option<ChainVersion>,
     /// How many of them are pending.
     pub(crate) pending: u64,
+    /// By how many versions their chunks are ahead in all.
+    pub(crate) lead: u64,
+    /// Whether the other target has lost a committed one, which it cannot have forgotten.
+    pub(crate) is_lost: bool,
     /// Whether one of them is committed, or follows a committed one that the other target lacks.
     has_committed: bool,
     /// Whether the other target has continued such a chunk from an earlier state.
@@ -119,6 +124,7 @@ impl Surplus {
         &mut self,
         own: Option<&ChunkMeta>,
         other: Option<&ChunkMeta>,
+        other_horizon: &Horizon,
     ) -> Option<u32> {
         let (new, old) = (newest(own?), other.map(newest));
         let is_horizon = own?.id == ChunkId::HORIZON;
@@ -148,8 +154,12 @@ impl Surplus {
         let is_pending = own?.pending.is_some();
         self.latest = self.latest.max(Some(new.chain_version));
         self.pending += u64::from(is_pending);
+        self.lead += u64::from(lead);
         if !is_pending || lead > 1 {
             self.has_committed = true;
+            let file = own?.id.inode;
+            let may_be_forgotten = other_horizon.covers(file) || stored_namespace::owns(file);
+            self.is_lost |= !is_horizon && lead > 0 && (other.is_some() || !may_be_forgotten);
             self.has_forgotten |= is_horizon && lead > 1 && !is_older;
             let committed = other.filter(|it| it.commit_version.0 > 0);
             self.has_diverged |= committed.is_some_and(|it| {

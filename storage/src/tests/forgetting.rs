@@ -1,6 +1,6 @@
 //! Removed files leave no records, and late requests about them still fail (protocol GW1, GW2).
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
 use common::shutdown::Shutdown;
 use engine::UpdateRequest;
@@ -341,6 +341,59 @@ async fn a_repaired_horizon_does_not_let_an_old_disk_win() {
             assert_eq!(late.unwrap_err().code, StatusCode::Sealed);
         }
     }
+}
+
+/// The old disk has the chunks of forgotten files. Many of them are more than a merge takes.
+#[tokio::test]
+async fn a_repaired_disk_that_has_forgotten_more_keeps_its_writes_and_refuses_late_ones() {
+    for order in [[1, 2], [2, 1]] {
+        for forgotten in [100..110, 100..400] {
+            let meta = Shutdown::new();
+            let (cluster, _server) = with_forgotten_files(2, &meta).await;
+            write(&cluster, forgotten.clone()).await;
+            cluster.kill(2).await;
+            cluster.set_chain(&[(1, Serving), (2, Offline)]);
+            write(&cluster, 500..501).await;
+            remove(&cluster, 500..501).await;
+            remove(&cluster, forgotten.clone()).await;
+            // It is not covered by the old horizon.
+            write(&cluster, 600..601).await;
+            empty_horizon(&cluster, 1).await;
+            cluster.kill(1).await;
+            cluster.set_chain(&[(1, LastServing), (2, LastServing)]);
+            let winner = continue_with_higher_sum(&cluster, order).await;
+            assert!(
+                cluster.meta(winner, of(600)).is_some(),
+                "{order:?}, {forgotten:?}"
+            );
+            assert_eq!(cluster.contents(1), cluster.contents(2));
+            let late = cluster.write(winner, of(500), 0, b"late").await;
+            assert_eq!(late.unwrap_err().code, StatusCode::Sealed);
+        }
+    }
+}
+
+#[tokio::test]
+async fn two_repaired_disks_do_not_tie_above_an_old_one() {
+    let meta = Shutdown::new();
+    let (cluster, _server) = with_forgotten_files(3, &meta).await;
+    cluster.kill(3).await;
+    cluster.set_chain(&[(1, Serving), (2, Serving), (3, Offline)]);
+    write(&cluster, 7..8).await;
+    empty_horizon(&cluster, 2).await;
+    cluster.kill(2).await;
+    cluster.set_chain(&[(1, Serving), (2, Offline), (3, Offline)]);
+    write(&cluster, 50..51).await;
+    empty_horizon(&cluster, 1).await;
+    cluster.kill(1).await;
+    cluster.set_chain(&[(1, LastServing), (2, LastServing), (3, LastServing)]);
+    let mut sums = Vec::new();
+    for id in [3, 2, 1] {
+        cluster.start_node(id).await;
+        cluster.wait_local(id, LocalState::Online).await;
+        sums.push(cluster.target(id).version_sum.load(Ordering::SeqCst));
+    }
+    assert!(sums[0] < sums[1] && sums[1] < sums[2], "{sums:?}");
 }
 
 #[tokio::test]
