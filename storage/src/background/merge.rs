@@ -184,13 +184,17 @@ impl Merge<'_> {
         let is_ranked =
             their_horizon.is_unknown() || self.target.forgotten.lock().horizon.is_unknown();
         let their_sum = their_sum.saturating_add(their_horizon.sum);
-        let rank = |is_behind| match is_behind {
-            true => Rank::Below(their_sum),
-            // The lead orders two targets that are both ahead of a third one.
-            false => Rank::Above(their_sum.saturating_add(mine.lead)),
+        let rank = |is_behind| {
+            if is_behind {
+                Rank::Below(their_sum)
+            } else {
+                // The lead orders two targets that are both ahead of a third one.
+                Rank::Above(their_sum.saturating_add(mine.lead))
+            }
         };
+        let has_lost = theirs.lost > 0;
         if is_ranked && self.gain == 0 {
-            self.fallback = (mine.is_lost != theirs.is_lost).then(|| rank(theirs.is_lost));
+            self.fallback = (has_lost != (mine.lost > 0)).then(|| rank(has_lost));
         }
         let sum = self.target.version_sum.load(Ordering::SeqCst);
         let (sum, is_behind) = match mine.latest.zip(theirs.latest) {
@@ -216,7 +220,7 @@ impl Merge<'_> {
                     self.take(chunk, version).await?;
                     self.gain += u64::from(lead);
                 }
-                if theirs.is_lost && their_horizon.is_unknown() {
+                if has_lost && their_horizon.is_unknown() {
                     self.cover_all_files().await?;
                 }
                 self.adopt_channels(naming).await?;

@@ -99,8 +99,8 @@ pub(crate) struct Surplus {
     pub(crate) pending: u64,
     /// By how many versions their chunks are ahead in all.
     pub(crate) lead: u64,
-    /// Whether the other target has lost a committed one, which it cannot have forgotten.
-    pub(crate) is_lost: bool,
+    /// How many committed ones the other target has lost, because it cannot have forgotten them.
+    pub(crate) lost: u64,
     /// Whether one of them is committed, or follows a committed one that the other target lacks.
     has_committed: bool,
     /// Whether the other target has continued such a chunk from an earlier state.
@@ -159,7 +159,8 @@ impl Surplus {
             self.has_committed = true;
             let file = own?.id.inode;
             let may_be_forgotten = other_horizon.covers(file) || stored_namespace::owns(file);
-            self.is_lost |= !is_horizon && lead > 0 && (other.is_some() || !may_be_forgotten);
+            self.lost +=
+                u64::from(!is_horizon && lead > 0 && (other.is_some() || !may_be_forgotten));
             self.has_forgotten |= is_horizon && lead > 1 && !is_older;
             let committed = other.filter(|it| it.commit_version.0 > 0);
             self.has_diverged |= committed.is_some_and(|it| {
