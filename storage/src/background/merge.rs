@@ -216,12 +216,13 @@ impl Merge<'_> {
                 ));
             }
             _ => {
+                // This comes first, because a later attempt sees no loss in what was taken.
+                if has_lost && their_horizon.is_unknown() {
+                    self.cover_all_files().await?;
+                }
                 for (chunk, version, lead) in newer {
                     self.take(chunk, version).await?;
                     self.gain += u64::from(lead);
-                }
-                if has_lost && their_horizon.is_unknown() {
-                    self.cover_all_files().await?;
                 }
                 self.adopt_channels(naming).await?;
                 // With equal sums, the target that has seen both is the safer choice.
