@@ -28,7 +28,7 @@ use types::{
         Caller, Rpc,
         mgmtd::{GetManagers, ListDetails, ManagersReply, WatchRouting, WatchRoutingRequest},
     },
-    status::Status,
+    status::{Status, StatusCode},
     user::Identity,
 };
 
@@ -117,9 +117,11 @@ impl Cluster {
             return anyhow::Error::msg(status.message);
         }
         let file = self.file.display();
-        anyhow::Error::new(status).context(format!(
-            "contact the managers listed in {file}; are they running and reachable?"
-        ))
+        let what = match status.code {
+            StatusCode::NotReady => format!("the managers listed in {file} cannot do this yet"),
+            _ => format!("contact the managers listed in {file}; are they running and reachable?"),
+        };
+        anyhow::Error::new(status).context(what)
     }
 
     /// Calls a metadata server in the map as the superuser, within `limit`.

@@ -129,14 +129,18 @@ impl Windows {
         Err(Status::new(StatusCode::DeadlineExceeded, why).refused())
     }
 
-    /// Whether requests wait for several nodes, so that a late one says nothing about its node.
-    pub(super) fn are_congested(&self) -> bool {
-        self.nodes
-            .lock()
-            .values()
-            .filter(|it| !it.waiting.is_empty())
-            .count()
-            > 1
+    /// Whether it says nothing about `node` that a request for `bytes` has taken `age` so far. That
+    /// is so if requests wait for several nodes, or if others take at least half as long: the last
+    /// ones that have ended, or one at most other nodes.
+    pub(super) fn are_congested(&self, node: NodeId, bytes: usize, age: Duration) -> bool {
+        if bytes > SMALL_BYTES && age / 2 < *self.usual.lock() {
+            return true;
+        }
+        let (nodes, now) = (self.nodes.lock(), self.env.now());
+        let is_slow = |window: &Window| window.in_flight.iter().any(|it| it.sent + age / 2 <= now);
+        let others = nodes.iter().filter(|(id, _)| **id != node);
+        nodes.values().filter(|it| !it.waiting.is_empty()).count() > 1
+            || 2 * others.clone().filter(|(_, it)| is_slow(it)).count() > others.count()
     }
 
     fn with<T>(&self, node: NodeId, work: impl FnOnce(&mut Window, Instant) -> T) -> T {
@@ -349,6 +353,27 @@ mod tests {
             assert!(all < 1150 * each * MILLISECOND, "{all:?}");
             assert!(longest < longest_max * MILLISECOND, "{longest:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_late_only_beside_faster_nodes() {
+        let env = Env::seeded(1);
+        let (windows, age) = (Windows::new(&env), 100 * MILLISECOND);
+        let send = |node| windows.admit(NodeId(node), ChainId(1), 0, 1 << 20, env.now() + age);
+        let is_congested = |bytes, age| windows.are_congested(NodeId(1), bytes, age);
+        let (_first, _second, third) = (send(1).await, send(2).await, send(3).await);
+        env.sleep(age).await;
+        // The client's own link is slow, although no window is full.
+        assert!(is_congested(1 << 20, age));
+        drop(third);
+        let fresh = send(3).await;
+        // Two nodes hang, and the third one is busy.
+        assert!(!is_congested(1 << 20, age));
+        env.sleep(4 * age).await;
+        fresh.unwrap().end(true);
+        // Large requests take this long now.
+        assert!(is_congested(1 << 20, age) && !is_congested(4096, age));
+        assert!(!is_congested(1 << 20, 3 * age));
     }
 
     #[tokio::test(start_paused = true)]

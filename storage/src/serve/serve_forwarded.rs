@@ -233,6 +233,8 @@ fn check_shape(request: &ForwardRequest, payload: Option<&SharedBuf>) -> Result<
 /// The chunk is replaced nevertheless: a follower commits before the head, so this version may
 /// never have been acknowledged.
 fn note_undone(target: &Target, held: Option<&ChunkMeta>, request: &ForwardRequest) {
+    // The horizon is no data, and a repair empties it on purpose (GW1).
+    let held = held.filter(|held| held.id != ChunkId::HORIZON);
     let Some(held) = held.filter(|held| held.commit_version > request.update_version) else {
         return;
     };

@@ -4,9 +4,10 @@ import os
 import resource
 import socket
 import time
+from pathlib import Path
 
 from aging import Measured
-from suite import IS_LONG, PROGRAM, isolate, penstock, run, status, until
+from suite import IS_LONG, PROGRAM, TOP, isolate, penstock, run, status, until
 
 TRAFFIC_CLASS, ROCE_PORT, IPV4 = 104, (4791).to_bytes(2, "big"), socket.htons(0x0800)
 
@@ -33,6 +34,7 @@ def until_rdma(after):
 
 
 isolate()
+run("cc", "-shared", "-o", "fatal.so", TOP / "tests/suites/rdma/fatal.c")
 with Measured("--storage", "1", "--transport", "auto") as cluster:
     penstock("admin", "config", "set", "storage.rdma_traffic_class", TRAFFIC_CLASS)
     until("the setting", lambda: any("rdma_traffic_class" in it.read_text() for it in cluster.dir.glob("storage-1/**/SETTINGS")), pause=1)
@@ -56,4 +58,15 @@ with Measured("--storage", "1", "--transport", "auto") as cluster:
     until("the note about TCP", lambda: "but use TCP: 10.0.0.1" in status(), pause=1)
     resource.prlimit(int(run("pgrep", "--newest", "-f", "mount --serve")), resource.RLIMIT_MEMLOCK, (-1, -1))
     until_rdma("a failed registration")
+    penstock("umount", cluster.mount)
+
+    run("env", f"LD_PRELOAD={Path.cwd()}/fatal.so", f"FATAL_EVENT={Path.cwd()}/event", PROGRAM, "mount", cluster.mount, "--log-file", os.path.abspath("fatal.log"))
+    until_rdma("a new mount")
+    Path("event").touch()
+    # A device that fails also loses its connections.
+    cluster.dev("kill", "storage-1")
+    cluster.dev("start", "storage-1")
+    until_rdma("a fatal event")
+    assert Path("fatal.log").read_text().count("opened an RDMA device again") == 1
+    transfer("read", 16)
     penstock("umount", cluster.mount)

@@ -474,8 +474,14 @@ impl Request<'_> {
             tokio::select! {
                 biased;
                 () = shared.env.sleep_until(hedge_at.unwrap_or(self.sent)), if hedge_at.is_some() => {
-                    hedge_at = None;
-                    self.hedge();
+                    let now = shared.env.now();
+                    let age = now.saturating_duration_since(self.sent);
+                    // If only this node hangs, that shows when the others have answered.
+                    let waits = shared.read_windows.are_congested(self.node, self.longest, age);
+                    hedge_at = waits.then(|| now + age);
+                    if !waits {
+                        self.hedge();
+                    }
                 }
                 status = &mut moved => {
                     let map = shared.routing.current();
@@ -488,9 +494,6 @@ impl Request<'_> {
     }
 
     fn hedge(&self) {
-        if self.shared.read_windows.are_congested() {
-            return;
-        }
         let (shared, attempts) = (self.shared, self.attempts.lock());
         shared.step(shared.env.now(), |machine, world| {
             for attempt in attempts.iter().flatten() {

@@ -380,17 +380,8 @@ impl Inner {
         let interface = interfaces.iter().find(|it| it.ip() == local);
         // On InfiniBand, no GID has the address of the interface.
         let has_interface = |Candidate { card, port, .. }: &Candidate| {
-            interface.is_some_and(|it| {
-                let path = format!(
-                    "/sys/class/infiniband/{}/device/net/{}/dev_port",
-                    card.name, it.name
-                );
-                // The ports of a card can lead to different fabrics. This file counts them from 0.
-                fs::read_to_string(path).is_ok_and(|text| {
-                    port.link_layer != LinkLayer::InfiniBand
-                        || text.trim().parse().ok() == port.number.checked_sub(1)
-                })
-            })
+            let device = format!("/sys/class/infiniband/{}", card.name);
+            interface.is_some_and(|it| belongs_to_port(&it.name, &device, port))
         };
         let is_on_path = |it: &Candidate| it.gid.ip() == local || has_interface(it);
         let names_cards = env::var(SELECTION).is_ok_and(|it| !it.is_empty() && it != WITHIN_HOST);
@@ -415,6 +406,15 @@ impl Inner {
         });
         Ok(found)
     }
+}
+
+/// Whether a network interface belongs to this port. `device` is the card's directory in sysfs.
+fn belongs_to_port(interface: &str, device: &str, port: &Port) -> bool {
+    // The ports of a card can lead to different fabrics. This file counts them from 0.
+    fs::read_to_string(format!("{device}/device/net/{interface}/dev_port")).is_ok_and(|text| {
+        port.link_layer != LinkLayer::InfiniBand
+            || text.trim().parse().ok() == port.number.checked_sub(1)
+    })
 }
 
 /// The number of bits at the start in which two addresses are equal.
@@ -703,6 +703,36 @@ mod tests {
         assert!(of(Some("mlx5_1:eth0")).is_err());
     }
 
+    fn port(number: u8, link_layer: LinkLayer) -> Port {
+        Port {
+            number,
+            state: PortState::Active,
+            active_mtu: rdma::Mtu::Bytes4096,
+            link_layer,
+            lid: 0,
+            message_bytes_max: 1 << 30,
+            gids: Vec::new(),
+        }
+    }
+
+    /// Checks protocol HS12.
+    #[test]
+    fn an_ipoib_interface_belongs_to_one_port_of_one_card() {
+        let device = tempfile::tempdir().unwrap();
+        for (interface, text) in [("ib0", "0\n"), ("ib1", "1\n")] {
+            let dir = device.path().join("device/net").join(interface);
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("dev_port"), text).unwrap();
+        }
+        let device = device.path().to_str().unwrap();
+        let ports = |interface| {
+            [1, 2].map(|it| belongs_to_port(interface, device, &port(it, LinkLayer::InfiniBand)))
+        };
+        assert_eq!(ports("ib0"), [true, false]);
+        assert_eq!(ports("ib1"), [false, true]);
+        assert_eq!(ports("ib2"), [false, false]);
+    }
+
     #[test]
     fn link_local_addresses_and_roce_v1_are_not_used_unless_selected() {
         let gid = |index, ip: &str, kind| Gid {
@@ -712,12 +742,6 @@ mod tests {
             interface: None,
         };
         let port = Port {
-            number: 1,
-            state: PortState::Active,
-            active_mtu: rdma::Mtu::Bytes4096,
-            link_layer: LinkLayer::Ethernet,
-            lid: 0,
-            message_bytes_max: 1 << 30,
             gids: vec![
                 gid(0, "fe80::1", GidKind::RoceV2),
                 gid(1, "10.0.0.1", GidKind::RoceV1),
@@ -725,6 +749,7 @@ mod tests {
                 gid(3, "169.254.1.1", GidKind::RoceV2),
                 gid(4, "fd00::1", GidKind::RoceV2),
             ],
+            ..port(1, LinkLayer::Ethernet)
         };
         let indexes = |selected: Selected| {
             let gids = port.gids.iter().filter(|gid| selected.includes(&port, gid));
