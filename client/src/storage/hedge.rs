@@ -19,7 +19,7 @@ const RENEW_EVERY: usize = 16;
 const RECENT_MIN: usize = 32;
 /// When a read is late while there are too few recent reads.
 const DELAY_UNKNOWN: Duration = Duration::from_millis(100);
-/// The latest time at which a second replica is asked, long before the first one times out.
+/// The latest time at which a read is late, long before its replica times out.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The cost of one second range. Each range that is read earns `percent`.
 const COST: u64 = 100;

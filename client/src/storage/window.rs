@@ -34,8 +34,8 @@ const HORIZON_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Windows {
     env: Env,
     nodes: Mutex<BTreeMap<NodeId, Window>>,
-    /// About how long the last requests have taken, at any node.
-    usual: Mutex<Duration>,
+    /// About how long the last requests have taken, at any node, and when the last one has ended.
+    usual: Mutex<(Duration, Instant)>,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl Windows {
         Self {
             env: env.clone(),
             nodes: Mutex::default(),
-            usual: Mutex::default(),
+            usual: Mutex::new((Duration::ZERO, env.now())),
         }
     }
 
@@ -130,17 +130,19 @@ impl Windows {
     }
 
     /// Whether it says nothing about `node` that a request for `bytes` has taken `age` so far. That
-    /// is so if requests wait for several nodes, or if others take at least half as long: the last
-    /// ones that have ended, or one at most other nodes.
+    /// is so if requests wait for several nodes, or if others take at least half as long: those
+    /// that have just ended, or one at several and most of the other nodes.
     pub(super) fn are_congested(&self, node: NodeId, bytes: usize, age: Duration) -> bool {
-        if bytes > SMALL_BYTES && age / 2 < *self.usual.lock() {
+        let (now, (usual, ended)) = (self.env.now(), *self.usual.lock());
+        if bytes > SMALL_BYTES && age / 2 < usual && now < ended + usual {
             return true;
         }
-        let (nodes, now) = (self.nodes.lock(), self.env.now());
+        let nodes = self.nodes.lock();
         let is_slow = |window: &Window| window.in_flight.iter().any(|it| it.sent + age / 2 <= now);
         let others = nodes.iter().filter(|(id, _)| **id != node);
-        nodes.values().filter(|it| !it.waiting.is_empty()).count() > 1
-            || 2 * others.clone().filter(|(_, it)| is_slow(it)).count() > others.count()
+        let slow = others.clone().filter(|(_, it)| is_slow(it)).count();
+        slow > (others.count() / 2).max(1)
+            || nodes.values().filter(|it| !it.waiting.is_empty()).count() > 1
     }
 
     fn with<T>(&self, node: NodeId, work: impl FnOnce(&mut Window, Instant) -> T) -> T {
@@ -160,7 +162,7 @@ impl Admitted<'_> {
         let Windows { env, usual, .. } = self.windows;
         let Some((_, sent)) = self.ticket else { return };
         env.sleep_until(sent + limit).await;
-        while env.now() < sent + limit + 5 * *usual.lock() {
+        while env.now() < sent + limit + 5 * usual.lock().0 {
             env.sleep(limit / 8).await;
         }
     }
@@ -182,7 +184,7 @@ impl Drop for Admitted<'_> {
         });
         if self.is_done {
             let mut usual = self.windows.usual.lock();
-            *usual = (3 * *usual + took) / 4;
+            *usual = ((3 * usual.0 + took) / 4, sent + took);
         }
     }
 }
@@ -361,7 +363,11 @@ mod tests {
         let (windows, age) = (Windows::new(&env), 100 * MILLISECOND);
         let send = |node| windows.admit(NodeId(node), ChainId(1), 0, 1 << 20, env.now() + age);
         let is_congested = |bytes, age| windows.are_congested(NodeId(1), bytes, age);
-        let (_first, _second, third) = (send(1).await, send(2).await, send(3).await);
+        let (_first, _second) = (send(1).await, send(2).await);
+        env.sleep(age).await;
+        // Two nodes hang, and nothing is known about others.
+        assert!(!is_congested(1 << 20, age));
+        let third = send(3).await;
         env.sleep(age).await;
         // The client's own link is slow, although no window is full.
         assert!(is_congested(1 << 20, age));
@@ -374,6 +380,9 @@ mod tests {
         // Large requests take this long now.
         assert!(is_congested(1 << 20, age) && !is_congested(4096, age));
         assert!(!is_congested(1 << 20, 3 * age));
+        // That says nothing after a pause.
+        env.sleep(age).await;
+        assert!(!is_congested(1 << 20, age));
     }
 
     #[tokio::test(start_paused = true)]

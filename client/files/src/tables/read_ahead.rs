@@ -193,6 +193,8 @@ impl Table {
         if observed.content != content {
             *observed = new();
         }
+        let pause = now.saturating_duration_since(observed.last_read);
+        observed.pattern.note_pause(pause);
         observed.last_read = now;
         let wanted = observed.pattern.read(range, file_end);
         let mut fetches = Vec::new();

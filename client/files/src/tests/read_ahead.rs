@@ -110,6 +110,21 @@ async fn a_file_that_is_read_in_order_is_read_once_and_mostly_ahead() {
     assert_eq!(chunks.memory(), 0);
 }
 
+/// Behind a slow link, the kernel asks this slowly too.
+#[tokio::test(start_paused = true)]
+async fn nothing_is_fetched_that_is_too_old_when_a_slow_program_asks() {
+    for pause in [100, 200, 300, 450, 700, 1500] {
+        let chunks = chunks().await;
+        let handle = chunks.fixture.open(Access::Read).await;
+        for index in 0..LENGTH {
+            chunks.read(handle, index).await;
+            let env = chunks.fixture.files.env();
+            env.sleep(Duration::from_millis(pause)).await;
+        }
+        assert_eq!(chunks.requests(), LENGTH as usize, "{pause} ms");
+    }
+}
+
 /// Another client cuts the file and writes it again while it is read here.
 #[tokio::test(start_paused = true)]
 async fn chunks_that_were_missing_for_a_moment_are_not_read_as_zeros() {

@@ -478,7 +478,7 @@ impl Request<'_> {
                     let age = now.saturating_duration_since(self.sent);
                     // If only this node hangs, that shows when the others have answered.
                     let waits = shared.read_windows.are_congested(self.node, self.longest, age);
-                    hedge_at = waits.then(|| now + age);
+                    hedge_at = waits.then(|| now + age.max(Duration::from_millis(1)));
                     if !waits {
                         self.hedge();
                     }

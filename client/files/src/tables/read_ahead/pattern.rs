@@ -13,7 +13,9 @@
 //!
 //! How far ahead data is fetched also depends on its use: it starts with [`REACH_START`] pieces and
 //! grows up to [`REACH_MAX`] while programs use the data soon. When data is dropped unused, the
-//! reach is halved. So a slow program gets as much as it can use before the data is too old.
+//! reach is halved. And it never exceeds what programs have read in about the last [`PACE_TIME`].
+//! So behind a slow link, or for a slow program, only what can be used before it is too old is
+//! fetched.
 //!
 //! Several runs and strides of one file can be under way at the same time. Random reads match
 //! neither, and nothing is fetched for them.
@@ -21,7 +23,7 @@
 //! Large reads backwards are common: glibc's `memcpy` copies a mapped range from its end to its
 //! start if source and destination have similar positions in their pages.
 
-use std::{cmp::Reverse, iter, ops::Range};
+use std::{cmp::Reverse, iter, ops::Range, time::Duration};
 
 /// The longest range that is fetched with one read: the longest request of the kernel.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
@@ -35,6 +37,8 @@ const REACH_MAX: u64 = 16;
 /// The number of requests that a program causes when it uses 4 MiB of a mapped file: the kernel
 /// reads two more around them. A single page fault causes four with `-o readahead=4096`.
 const BURST_READS: u64 = 6;
+/// Half the time for which fetched data may be used.
+const PACE_TIME: Duration = Duration::from_millis(500);
 /// Steps of equal length that make a stride.
 const STEPS_MIN: u64 = 3;
 /// How many runs and strides are remembered, and for how many reads a long run is preferred to a
@@ -62,6 +66,8 @@ pub(super) struct Pattern {
     reach: u64,
     /// Reads while `reach` was 0.
     without_reach: u64,
+    /// About how many bytes were read in the last `PACE_TIME`.
+    pace: u64,
 }
 
 /// Reads that adjoin each other.
@@ -214,6 +220,7 @@ impl Default for Pattern {
             starts: Vec::new(),
             reach: REACH_START,
             without_reach: 0,
+            pace: 0,
         }
     }
 }
@@ -258,7 +265,15 @@ impl Pattern {
             self.continue_run(&mut run, file_end)
         };
         self.remember(run);
+        self.pace = self.pace.saturating_add(read.end - read.start);
         wanted
+    }
+
+    /// So much time has passed since the last read.
+    pub(super) fn note_pause(&mut self, pause: Duration) {
+        let left = PACE_TIME.saturating_sub(pause).as_micros();
+        let pace = u128::from(self.pace) * left / PACE_TIME.as_micros();
+        self.pace = u64::try_from(pace).unwrap_or(self.pace);
     }
 
     /// Fetched data was used soon after it had arrived.
@@ -284,7 +299,8 @@ impl Pattern {
     }
 
     fn continue_run(&self, run: &mut Run, file_end: u64) -> Vec<Range<u64>> {
-        let window = run.proven_bytes().min(self.reach * PIECE_BYTES);
+        let reach = self.pace.min(self.reach * PIECE_BYTES);
+        let window = run.proven_bytes().min(reach);
         if window == 0 {
             return Vec::new();
         }
@@ -305,7 +321,8 @@ impl Pattern {
     }
 
     fn stride(&mut self, read: &Range<u64>, file_end: u64) -> Vec<Range<u64>> {
-        let (number, reach) = (self.reads, self.reach);
+        let number = self.reads;
+        let reach = self.reach.min(self.pace / (read.end - read.start));
         let continued = self
             .strides
             .iter_mut()
