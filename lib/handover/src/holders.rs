@@ -422,11 +422,12 @@ mod tests {
     #[test]
     fn the_next_leader_gets_what_the_previous_holder_had_not_read() {
         let directory = tempfile::tempdir().unwrap();
+        // `spawn` returns before the child has closed its copies of descriptors, such as a lock.
+        let mut process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let [(first, its), (driver, _)] = [(); 2].map(|()| holder(directory.path()));
         let leading = lead(&first);
         leading.begin(|_, _| ()).unwrap();
         assert!(driver.try_lead().unwrap().is_none() && leading.has_followers());
-        let mut process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let (own, serving) = Channel::pair().unwrap();
         its.begin_process(process.id(), &own).unwrap();
         let file = tempfile::tempfile().unwrap();
