@@ -64,8 +64,8 @@ def the_images_run(work):
     for arch in "x86_64", "aarch64":
         buildah = lambda *words: run("buildah", "--storage-driver=vfs", f"--root={work}/images", f"--runroot={work}/run", *words).strip()
         container = buildah("from", "--quiet", f"oci-archive:{one(f'*-image-{arch}.tar')}")
-        for program in "penstock", "penstock-mover", "penstock-csi":
-            assert "Usage" in buildah("run", "--isolation=chroot", container, program, "--help")
+        for command in "penstock --help", "penstock mover --print-config", "penstock-csi --help":
+            assert buildah("run", "--isolation=chroot", container, *command.split())
 
 
 def the_wheel_works_with_python_3_10(_):
