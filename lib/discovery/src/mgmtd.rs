@@ -308,6 +308,9 @@ impl MgmtdClient {
             if shared.env.now() + pause >= deadline {
                 // A manager that does not answer must not hide that the others refuse the key.
                 let status = refusal.unwrap_or(status);
+                if status.code == StatusCode::NotReady {
+                    return Err(status);
+                }
                 let message = format!("no manager answered in time: {}", status.message);
                 return Err(Status { message, ..status });
             }
