@@ -17,6 +17,9 @@ use types::{id::ClientId, user::Sharer};
 
 /// What each operation costs besides its bytes.
 pub const OPERATION_COST: u64 = 16 << 10;
+/// How much a user that had nothing waiting can catch up. A throttled disk can use up a short queue
+/// before programs refill it. Idle users are forgotten, so a large credit would reward bursts.
+const CREDIT_MAX: u64 = 4 * OPERATION_COST;
 /// The queue stays in force for this long after it has seen two users.
 const SHARED_FOR: Duration = Duration::from_secs(10);
 /// The speed is measured over about this much busy time.
@@ -202,10 +205,8 @@ impl Shares {
         let user = &mut self.users[index];
         let id = user.id;
         if user.waiting.is_empty() {
-            // What a user has got while it did not wait is no debt. What it has left is a small
-            // credit, because a throttled disk can use up a short queue before programs refill it.
-            let credit = self.count_min as u64 * OPERATION_COST;
-            let least = self.served.saturating_sub(credit);
+            // What a user has got while it did not wait is no debt.
+            let least = self.served.saturating_sub(CREDIT_MAX);
             user.served = user.served.clamp(least, self.served + cost);
             user.clients.clear();
             if has_room || user.under_way == 0 {
@@ -359,6 +360,29 @@ mod tests {
         let counts = <[_; 2]>::from(tokio::join!(load(1, 4), load(2, 64)));
         let [short, long] = counts.map(|it| it.iter().sum::<u32>());
         assert!(3 * short > 2 * long, "{short} and {long}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bursts_of_others_leave_a_steady_user_its_part() {
+        let (env, queue) = (Env::seeded(1), FairQueue::new(20 * MS, 64));
+        let (end, server) = (env.now() + 7000 * MS, tokio::sync::Mutex::new(()));
+        let one = async |uid| {
+            let user = Sharer::User { tree: 0, uid };
+            let client = ClientId(u128::from(uid) << 64);
+            let _permit = queue.enter(&env, user, client, OPERATION_COST).await;
+            let _busy = server.lock().await;
+            env.sleep(MS).await;
+        };
+        let bursts = async |uid, length| {
+            let mut count = 0;
+            while env.now() < end {
+                count += join_all((0..length).map(|_| one(uid))).await.len();
+            }
+            count
+        };
+        let others = join_all((2..8).map(|uid| bursts(uid, 10 * uid)));
+        let (steady, _) = tokio::join!(join_all((0..128).map(|_| bursts(1, 1))), others);
+        assert!(steady.iter().sum::<usize>() > 900, "{steady:?}");
     }
 
     #[tokio::test(start_paused = true)]

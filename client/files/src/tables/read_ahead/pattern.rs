@@ -14,8 +14,8 @@
 //! How far ahead data is fetched also depends on its use: it starts with [`REACH_START`] pieces and
 //! grows up to [`REACH_MAX`] while programs use the data soon. When data is dropped unused, the
 //! reach is halved. And it never exceeds what programs have read in about the last [`PACE_TIME`].
-//! So behind a slow link, or for a slow program, only what can be used before it is too old is
-//! fetched.
+//! So a program that reads slowly and evenly, for example behind a slow link, gets only what it can
+//! use before it is too old.
 //!
 //! Several runs and strides of one file can be under way at the same time. Random reads match
 //! neither, and nothing is fetched for them.
