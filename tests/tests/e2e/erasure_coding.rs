@@ -63,6 +63,26 @@ fn the_commands_of_the_page_work() {
     run_page(&Cluster::up(&["--storage", "7"]), PAGE);
 }
 
+/// Protocol EC11. The mount has not reported the length of these files yet.
+#[test]
+fn the_first_count_has_the_files_that_were_just_closed() {
+    let cluster = Cluster::up(&["--storage", "3"]);
+    create_groups(&cluster, "2+1");
+    for top in 0..8 {
+        let script = format!(
+            "mkdir {top}; head -c 1M /dev/zero > {top}/file; penstock fileset set {top} --table 2"
+        );
+        shell(&cluster.mount(), &script);
+        let counted = wait::until("the count", LIMIT, || {
+            let shown = shell(&cluster.mount(), &format!("penstock fileset show {top}"));
+            Some(shown.clone())
+                .filter(|it| it.contains("B waiting"))
+                .ok_or(shown)
+        });
+        assert!(counted.contains("1.0 MiB waiting"), "{counted}");
+    }
+}
+
 #[test]
 fn a_file_that_is_coded_all_the_time_equals_a_plain_one() {
     let cluster = impatient(&["--storage", "4", "--replicas", "2"]);
