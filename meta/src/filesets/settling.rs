@@ -227,10 +227,13 @@ impl Namespace {
     pub(crate) async fn settle(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
         let has_time = |needed: Duration| self.env.now() + needed + ANSWER_TIME < deadline;
         self.finish_walk(id, deadline).await?;
-        let files = self.busy_files(id, deadline).await?;
-        if files.is_empty() {
+        let has_entries = self.run_own(deadline, move |txn, _| {
+            Box::pin(work::has(txn, id, Work::Freeze))
+        });
+        if !has_entries.await? {
             return Ok(());
         }
+        let files = self.busy_files(id, false, deadline).await?;
         // Before the pause, because a silent client keeps its lease for long, and a chain can be
         // away for longer.
         let author = Some(Author::new(ClientId(0), deadline));
@@ -272,7 +275,7 @@ impl Namespace {
 
     async fn freeze_all(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
         let (files, author) = (
-            self.busy_files(id, deadline).await?,
+            self.busy_files(id, true, deadline).await?,
             Some(Author::new(ClientId(0), deadline)),
         );
         let batches = files
@@ -312,17 +315,21 @@ impl Namespace {
         paused.await
     }
 
-    /// The files in `WORK`. The entries of those that are not busy any more are removed.
+    /// The busy files in `WORK`. The entries of the others are removed only in a pause, because
+    /// that could otherwise conflict with writers for ever.
     async fn busy_files(
         &self,
         id: FilesetId,
+        is_paused: bool,
         deadline: Instant,
     ) -> Result<Vec<InodeId>, MetaError> {
         let (mut busy, mut next) = (Vec::new(), Some(InodeId(0)));
         while let Some(last) = next {
             let page;
             (page, next) = self
-                .run_own(deadline, move |txn, _| Box::pin(busy_after(txn, id, last)))
+                .run_own(deadline, move |txn, _| {
+                    Box::pin(busy_after(txn, id, last, is_paused))
+                })
                 .await?;
             busy.extend(page);
         }
@@ -383,6 +390,7 @@ async fn busy_after(
     txn: &mut dyn Transaction,
     id: FilesetId,
     last: InodeId,
+    is_paused: bool,
 ) -> Result<(Vec<InodeId>, Option<InodeId>), MetaError> {
     let (limit, mut busy) = (txn.batch_size(256), Vec::new());
     let entries = work::list(txn, id, Work::Freeze, last, limit).await?;
@@ -393,8 +401,8 @@ async fn busy_after(
     for (file, _) in &entries {
         if is_busy(txn, *file).await? {
             busy.push(*file)
-        } else {
-            work::clear(txn, id, Work::Freeze, *file)
+        } else if is_paused {
+            work::clear_unless_renewed(txn, id, Work::Freeze, *file)
         }
     }
     Ok((
@@ -406,8 +414,9 @@ async fn busy_after(
     ))
 }
 
+/// Does not conflict with the reports of writers. Whatever makes a file busy writes its entry.
 async fn is_busy(txn: &mut dyn Transaction, file: InodeId) -> Result<bool, MetaError> {
-    match store::inode::load_unsaved(txn, file, ReadMode::Serializable).await? {
+    match store::inode::load_unsaved(txn, file, ReadMode::Snapshot).await? {
         Some(file) if file.nlink > 0 => store::session::is_busy(txn, &file).await,
         _ => Ok(false),
     }

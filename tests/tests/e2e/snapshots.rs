@@ -130,6 +130,11 @@ fn a_snapshot_is_one_moment_for_all_mounts() {
 }
 
 #[test]
+fn busy_writers_do_not_hold_up_a_snapshot() {
+    run_script(&Cluster::up(&SMALL), "busy_writers.py");
+}
+
+#[test]
 fn a_file_that_is_frozen_all_the_time_equals_a_plain_one() {
     run_script(
         &impatient(&["--storage", "3", "--replicas", "2"]),

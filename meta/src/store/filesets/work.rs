@@ -1,7 +1,7 @@
 //! `WORK` + fileset + kind + inode id -> unfinished work (protocol VO3, SN2). For a directory in a
 //! walk, the value is the last name that was visited. For limits, their top stands for the fileset.
 
-use kv::{ReadMode, Transaction};
+use kv::{KeyRange, ReadMode, Transaction};
 use types::{fileset::FilesetId, id::InodeId, inode::Inode};
 
 use super::keys::{after, key_of, range_of, split};
@@ -40,6 +40,18 @@ pub fn store(
 /// Removes an entry.
 pub fn clear(txn: &mut dyn Transaction, fileset: FilesetId, work: Work, inode: InodeId) {
     txn.clear(&key_of(PREFIX, &[fileset.0, work as u64, inode.0]));
+}
+
+/// Removes an entry, and conflicts with a transaction that has written it meanwhile.
+pub fn clear_unless_renewed(
+    txn: &mut dyn Transaction,
+    fileset: FilesetId,
+    work: Work,
+    inode: InodeId,
+) {
+    let key = key_of(PREFIX, &[fileset.0, work as u64, inode.0]);
+    txn.add_read_conflict(KeyRange::single(&key));
+    txn.clear(&key);
 }
 
 /// Removes all entries of a fileset.
