@@ -17,9 +17,6 @@ use types::{id::ClientId, user::Sharer};
 
 /// What each operation costs besides its bytes.
 pub const OPERATION_COST: u64 = 16 << 10;
-/// How much a user that had nothing waiting can catch up. A throttled disk can use up a short queue
-/// before programs refill it. Idle users are forgotten, so a large credit would reward bursts.
-const CREDIT_MAX: u64 = 4 * OPERATION_COST;
 /// The queue stays in force for this long after it has seen two users.
 const SHARED_FOR: Duration = Duration::from_secs(10);
 /// The speed is measured over about this much busy time.
@@ -45,7 +42,7 @@ struct Shares {
     done: (f64, f64),
     cost_under_way: u64,
     count_under_way: usize,
-    /// The most that a user had been served when it was chosen.
+    /// What the user had been served who was chosen last.
     served: u64,
     tickets: u64,
 }
@@ -205,9 +202,8 @@ impl Shares {
         let user = &mut self.users[index];
         let id = user.id;
         if user.waiting.is_empty() {
-            // What a user has got while it did not wait is no debt.
-            let least = self.served.saturating_sub(CREDIT_MAX);
-            user.served = user.served.clamp(least, self.served + cost);
+            // What a user has got or left while it did not wait gives it neither debt nor credit.
+            user.served = user.served.clamp(self.served, self.served + cost);
             user.clients.clear();
             if has_room || user.under_way == 0 {
                 self.begin(index, cost);
@@ -271,7 +267,7 @@ impl Shares {
                 .filter(|it| !self.users[*it].waiting.is_empty())
                 .min_by_key(|it| self.users[*it].served)
         {
-            self.served = self.served.max(self.users[next].served);
+            self.served = self.users[next].served;
             self.release(next);
         }
     }
@@ -333,33 +329,6 @@ mod tests {
                 .all(|(found, fair)| found.abs_diff(fair) < 100),
             "{counts:?}"
         );
-    }
-
-    /// A cgroup grants 8 operations every 100 ms. They end before a program sends the next ones.
-    #[tokio::test(start_paused = true)]
-    async fn a_short_queue_gets_its_part_of_a_throttled_disk() {
-        let (env, queue) = (Env::seeded(1), FairQueue::new(10 * MS, 4));
-        let (start, disk) = (env.now(), tokio::sync::Mutex::new(0));
-        let one = async |uid| {
-            let mut count = 0_u32;
-            while env.now() < start + 30_000 * MS {
-                let user = Sharer::User { tree: 0, uid };
-                let client = ClientId(u128::from(uid) << 64);
-                let permit = queue.enter(&env, user, client, OPERATION_COST).await;
-                let mut granted = disk.lock().await;
-                *granted += 1;
-                env.sleep_until(start + *granted / 8 * 100 * MS).await;
-                env.sleep(MS).await;
-                drop((granted, permit));
-                env.sleep(20 * MS).await;
-                count += 1;
-            }
-            count
-        };
-        let load = async |uid, depth| join_all((0..depth).map(|_| one(uid))).await;
-        let counts = <[_; 2]>::from(tokio::join!(load(1, 4), load(2, 64)));
-        let [short, long] = counts.map(|it| it.iter().sum::<u32>());
-        assert!(3 * short > 2 * long, "{short} and {long}");
     }
 
     #[tokio::test(start_paused = true)]

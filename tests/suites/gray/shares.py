@@ -48,7 +48,12 @@ def floods(world):
     with world.repairs:
         for host in world.storage:
             host.throttle(riops=rate)
-        (alone,), (deep, shallow), (large, small) = measure(512), measure(512, 16), measure(512, 1)
+        (alone,), (large, small) = measure(512), measure(512, 1)
+    # Only a user whose requests wait can take its half. At the first rate, all 16 would have to end in each grant of the kernel.
+    with world.repairs:
+        for host in world.storage:
+            host.throttle(riops=rate // 2)
+        deep, shallow = measure(512, 16)
     print(f"| One user floods slow disks with a ring | it gets {100 * alone[0] / (4 * rate):.0f} % of them | |")
     print(f"| Two users do so, with depths of 16 and 512 | they get {shallow[0]:.0f} and {deep[0]:.0f} reads a second | |")
     print(f"| A small job reads beside the flood | {1000 * small[1]:.0f} ms, and the flood {1000 * large[1]:.0f} ms (99th percentile) | |")

@@ -10,7 +10,8 @@ from pathlib import Path
 from suite import IS_LONG, Cluster, isolate, run
 
 NETWORKS = 1, 2
-FIO = "fio --name=file --size=16m --bs=128k --direct=1 --ioengine=libaio --iodepth=24 --output-format=json".split()
+# With a greater depth, packets wait so long in a cable that the cards send up to half of them twice.
+FIO = "fio --name=file --size=16m --bs=128k --direct=1 --ioengine=libaio --iodepth=6 --output-format=json".split()
 
 
 def add_cable(network):
@@ -73,7 +74,8 @@ with Cluster("--storage", "1", "--transport", "auto") as cluster:
     cluster.dev("kill", "storage-1")
     cluster.dev("start", "storage-1")
     FIO.append(f"--directory={cluster.mount}")
-    measure("write")
+    # The second path is opened when 1 MiB is under way (protocol LK2).
+    run(*FIO, "--rw=randwrite", "--iodepth=12")
     chains, packets = cluster.admin("chain", "list"), sent_over_rdma()
     two = {kind: measure(kind) for kind in ("write", "read")}
     assert (sent_over_rdma() - packets) * 4096 >= 32 << 20, "the data has not used RDMA"
