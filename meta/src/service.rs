@@ -411,40 +411,19 @@ impl Namespace {
         + Send
         + std::marker::Sync,
     ) -> Result<T, MetaError> {
-        self.run_recalling(false, deadline, work).await
-    }
-
-    /// Like `run_own`. If it `recalls`, it sees the lengths that writers have not reported yet.
-    pub(crate) async fn run_recalling<T: Send>(
-        &self,
-        recalls: bool,
-        deadline: Instant,
-        work: impl for<'a> Fn(
-            &'a mut dyn Transaction,
-            &'a Context<'a>,
-        ) -> BoxFuture<'a, Result<T, MetaError>>
-        + Send
-        + std::marker::Sync,
-    ) -> Result<T, MetaError> {
         let own = OwnWork {
             work,
             result: Mutex::new(None),
         };
-        self.commit_own(recalls, deadline, &own).await?;
+        self.commit_own(deadline, &own).await?;
         let result = own.result.into_inner();
         Ok(result.expect("only a run with a result is committed"))
     }
 
-    async fn commit_own(
-        &self,
-        recalls: bool,
-        deadline: Instant,
-        attempt: &dyn Attempt,
-    ) -> Result<(), MetaError> {
+    async fn commit_own(&self, deadline: Instant, attempt: &dyn Attempt) -> Result<(), MetaError> {
         let caller = own_caller(ClientId(0));
         let mut ctx = self.context(&caller, InodeId(0));
-        let author = recalls.then(|| Author::new(caller.client, deadline));
-        let kv = self.kv.on_behalf_of(author, &ctx.open_elsewhere);
+        let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
         let result = self.until_satisfied(&kv, &mut ctx, deadline, attempt).await;
         self.end_closed(&ctx.open_elsewhere, deadline).await;
         result

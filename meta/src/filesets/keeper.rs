@@ -194,10 +194,8 @@ impl Keeper {
             Task::Sweep(id) => self.sweep(id).await,
             Task::Convert(file) => self.convert(file).await,
             Task::WatchMerge { file, layer } => {
-                self.while_due(false, move |txn, ctx| {
-                    Box::pin(merge::watch(txn, ctx, file, layer))
-                })
-                .await
+                self.while_due(move |txn, ctx| Box::pin(merge::watch(txn, ctx, file, layer)))
+                    .await
             }
             Task::Walk(id) => {
                 self.repeat(|| Box::pin(namespace.walk(id, self.deadline())))
@@ -207,26 +205,20 @@ impl Keeper {
             Task::Drop(id) => self.drop_snapshot(id).await,
             Task::FillClones(id, since_ns) => self.fill_clones(id, since_ns).await,
             Task::WatchClone(top) => {
-                self.while_due(false, move |txn, ctx| {
-                    Box::pin(clones::watch(txn, ctx, top))
-                })
-                .await
+                self.while_due(move |txn, ctx| Box::pin(clones::watch(txn, ctx, top)))
+                    .await
             }
             Task::EmptyTrash(id) => {
                 self.repeat_own(move |txn, ctx| Box::pin(empty_trash(txn, ctx, id)))
                     .await
             }
             Task::Count(id) => {
-                self.while_due(false, move |txn, ctx| {
-                    Box::pin(count::take_over(txn, ctx, id))
-                })
-                .await
+                self.while_due(move |txn, ctx| Box::pin(count::take_over(txn, ctx, id)))
+                    .await
             }
             Task::EndSnapshot(top) => {
-                self.while_due(false, move |txn, ctx| {
-                    Box::pin(snapshots::end(txn, ctx, top))
-                })
-                .await
+                self.while_due(move |txn, ctx| Box::pin(snapshots::end(txn, ctx, top)))
+                    .await
             }
             Task::Measure(id) => namespace.measure(id).await.map(|()| None),
             Task::TrimTrash(top) => {
@@ -245,15 +237,11 @@ impl Keeper {
     /// Runs transactions that say when the next one is due, for at most `SLICE`.
     async fn while_due(
         &self,
-        recalls: bool,
         step: impl for<'a> Fn(&'a mut dyn Transaction, &'a Context<'a>) -> BoxFuture<'a, Again> + Sync,
     ) -> Again {
         let until = self.namespace.env.now() + SLICE;
         loop {
-            let due_ns = self
-                .namespace
-                .run_recalling(recalls, self.deadline(), &step)
-                .await?;
+            let due_ns = self.namespace.run_own(self.deadline(), &step).await?;
             if due_ns.is_none_or(|it| it > self.now_ns()) || self.namespace.env.now() >= until {
                 return Ok(due_ns);
             }

@@ -4,10 +4,10 @@
 //! inode: a program could otherwise reach what lies behind a directory that it may not search. For
 //! the source of a clone it shows a secret that it has got from that file or directory.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use client::{FilesetRequest, FilesetTransport, Filesets};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use types::{
     codec,
@@ -25,6 +25,8 @@ use crate::{FileSystem, ops::paths::LastName};
 
 /// So many secrets are kept. A program uses one at once.
 const SOURCES_MAX: usize = 4096;
+/// A close can wait for a chain that is away, and belong to any other directory.
+const CLOSES_PATIENCE: Duration = Duration::from_secs(3);
 
 impl FileSystem {
     /// Answers a request about a directory.
@@ -51,6 +53,9 @@ impl FileSystem {
                     }
                 };
             }
+            if request.method == rpc::SetConversion::METHOD {
+                self.finish_closes().await;
+            }
             pass_on!(
                 SetFileset,
                 GetFileset,
@@ -71,6 +76,18 @@ impl FileSystem {
                 RecordTransfer
             )
         })
+    }
+
+    /// The first sweep begins at once, and would count these files as empty (protocol EC11).
+    async fn finish_closes(&self) {
+        let closings = &self.ctx.closings;
+        let ended = join_all(
+            closings
+                .files()
+                .into_iter()
+                .map(|it| closings.until_ended(it)),
+        );
+        let _in_time = self.env().timeout(CLOSES_PATIENCE, ended).await.is_ok();
     }
 
     async fn pass_on<M: Rpc>(

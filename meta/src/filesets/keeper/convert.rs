@@ -61,11 +61,8 @@ impl Keeper {
 
     pub(super) async fn sweep(&self, id: FilesetId) -> Again {
         let limits = self.limits().await;
-        // A file whose close is still in the journal of a mount would count as empty.
-        self.while_due(true, move |txn, ctx| {
-            Box::pin(conversions::sweep(txn, ctx, id, limits))
-        })
-        .await
+        self.while_due(move |txn, ctx| Box::pin(conversions::sweep(txn, ctx, id, limits)))
+            .await
     }
 
     /// The next sweep queues a file again that cannot be converted now.

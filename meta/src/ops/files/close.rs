@@ -204,7 +204,8 @@ pub async fn end(
     if writes && inode.rare.layers.as_ref().is_some_and(Stack::may_hide) {
         references::queue_merge(txn, inode.id, ctx.now_ns);
     }
-    if inode.has_filesets() {
+    // A frozen file has no entry, and removing none would conflict with a snapshot.
+    if inode.has_filesets() && inode.stack().top.is_some() {
         Box::pin(writers::update(txn, &inode)).await?;
     }
     Ok(inode)

@@ -1,4 +1,4 @@
-"""Snapshots are taken while logs grow, and while temporary files and directories come and go (protocol SN3)."""
+"""Snapshots are taken while logs grow, a frozen file is opened, and temporary files and directories come and go (protocol SN3)."""
 
 import os
 import tempfile
@@ -25,6 +25,10 @@ def file(top):
     os.close(number)
 
 
+def reopen(top):
+    os.close(os.open(top / "frozen", os.O_RDWR))
+
+
 def take():
     for number in range(5):
         for other in others:
@@ -32,6 +36,8 @@ def take():
         penstock("snapshot", "create", ONE, number)
 
 
-penstock("snapshot", "create", ONE, "empty")
-others = [it for top in (ONE, TWO) for it in (partial(file, top), partial(directory, top), *(log(top, it % 2) for it in range(6)))]
+(ONE / "frozen").write_text("line")
+penstock("snapshot", "create", ONE, "first")
+others = [partial(work, top) for top in (ONE, TWO) for work in (file, directory, reopen)]
+others += [log(top, it % 2) for top in (ONE, TWO) for it in range(6)]
 beside(take, *others)
