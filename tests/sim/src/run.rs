@@ -99,7 +99,7 @@ pub const LENDING_MISTAKES: [Mistake; 6] = [
 ];
 
 /// The mistakes of a metadata server whose namespace is on the chains.
-pub const CHAIN_MISTAKES: [Mistake; 2] = [Mistake::AppendAnywhere, Mistake::ReadWithoutLog];
+pub const CHAIN_MISTAKES: [Mistake; 1] = [Mistake::AppendAnywhere];
 
 /// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has
 /// those that need only metadata servers.
@@ -130,12 +130,13 @@ pub const CODE_MISTAKES: [Mistake; 3] = [
 
 /// Mistakes that thousands of seeds can miss. A test of the managers' plans finds the first,
 /// `directed::moves` the second, and `directed::partial` and `directed::outages` the others.
-pub const RARE_MISTAKES: [Mistake; 9] = [
+pub const RARE_MISTAKES: [Mistake; 10] = [
     Mistake::ResyncOldTarget,
     Mistake::ReportDeletionEarly,
     Mistake::SkipStepDown,
     Mistake::ReopenEarly,
     Mistake::ForgetTerms,
+    Mistake::ReadWithoutLog,
     Mistake::RunOldRequest,
     Mistake::TrustOldLocks,
     Mistake::RepeatAbandoned,

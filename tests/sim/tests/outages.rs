@@ -19,6 +19,14 @@ fn every_planted_mistake_with_old_requests_is_found() {
     );
 }
 
+/// Checks protocol NL3. Either server may be the one that serves at first.
+#[test]
+fn a_server_without_its_log_does_not_answer() {
+    let lookups = |mistake| [0, 1].map(|it| outages::lookup_at_a_lonely_server(it, mistake));
+    assert_eq!(lookups(None), [Ok(false), Ok(false)]);
+    assert!(lookups(Some(Mistake::ReadWithoutLog)).contains(&Ok(true)));
+}
+
 /// Checks protocol HM4.
 #[test]
 fn waiting_extends_no_lock() {

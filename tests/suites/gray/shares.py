@@ -1,7 +1,7 @@
 """Users that share slow disks. Each scenario yields what has gone wrong.
 
 As a program, it makes random I/Os through a ring, and prints their rate and their 99th percentile in seconds.
-usage: shares.py FILE LIBRARY USER DEPTH BYTES
+usage: shares.py FILE LIBRARY USER DEPTH BYTES WARM_UP_SECONDS
 """
 
 import ctypes
@@ -19,14 +19,14 @@ from suite import IS_LONG, PYTHON, admin, put
 LENGTH = 16 << 20
 
 
-def flood(path, library, user, depth, length):
+def flood(path, library, user, depth, length, warm_up):
     library, size, mount, file = ctypes.CDLL(library), ctypes.c_size_t, os.path.dirname(path).encode(), os.open(path, os.O_RDONLY)
     os.setuid(user)
     memory, ring, results = ((ctypes.c_int64 * (128 + 3 * depth))() for _ in range(3))
     assert library.hf3fs_reg_fd(file, size(0)) <= 0
     assert library.hf3fs_iovcreate(memory, mount, size(depth * length), size(0), -1) == library.hf3fs_iorcreate(ring, mount, depth, True, 0, -1) == 0
     first, free, began, times = time.monotonic(), range(depth), {}, []
-    while time.monotonic() < first + 13:
+    while time.monotonic() < first + 3 * warm_up + 1:
         for slot in free:
             offset, began[slot] = random.randrange(0, LENGTH, length), time.monotonic()
             assert library.hf3fs_prep_io(ring, memory, True, size(memory[0] + slot * length), file, size(offset), size(length), size(slot)) >= 0
@@ -34,13 +34,14 @@ def flood(path, library, user, depth, length):
         count, now = library.hf3fs_wait_for_ios(ring, results, depth, 1, None), time.monotonic()
         assert set(results[1 : 3 * count : 3]) == {length}
         free = results[2 : 3 * count : 3]
-        times += [now - began[slot] for slot in free if first + 4 < now < first + 12]
-    print(json.dumps([len(times) / 8, sorted(times)[len(times) * 99 // 100]]))
+        times += [now - began[slot] for slot in free if first + warm_up < now < first + 3 * warm_up]
+    print(json.dumps([len(times) / (2 * warm_up), sorted(times)[len(times) * 99 // 100]]))
 
 
 def floods(world):
-    def measure(*depths):
-        commands = ([*world.mounts[0].enter, PYTHON, __file__, path, LIBRARY, str(1000 + user), str(depth), "4096"] for user, depth in enumerate(depths))
+    def measure(*depths, warm_up=4):
+        """The warm-up lets the disks end what the first user has sent while it was alone."""
+        commands = ([*world.mounts[0].enter, PYTHON, __file__, path, LIBRARY, str(1000 + user), str(depth), "4096", str(warm_up)] for user, depth in enumerate(depths))
         return [json.loads(it.communicate()[0]) for it in [subprocess.Popen(it, stdout=subprocess.PIPE) for it in commands]]
 
     path, rate = world.mounts[0].dir / "file", 80
@@ -53,7 +54,7 @@ def floods(world):
     with world.repairs:
         for host in world.storage:
             host.throttle(riops=rate // 2)
-        deep, shallow = measure(512, 16)
+        deep, shallow = measure(512, 16, warm_up=12)
     print(f"| One user floods slow disks with a ring | it gets {100 * alone[0] / (4 * rate):.0f} % of them | |")
     print(f"| Two users do so, with depths of 16 and 512 | they get {shallow[0]:.0f} and {deep[0]:.0f} reads a second | |")
     print(f"| A small job reads beside the flood | {1000 * small[1]:.0f} ms, and the flood {1000 * large[1]:.0f} ms (99th percentile) | |")

@@ -30,7 +30,8 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A small protected cluster with a hard mount and another one.
+/// A small cluster with a hard mount and another one. It is protected, and has one metadata server.
+/// With `Load::Chains` it is open, and has two.
 struct Pair<'a> {
     world: &'a World,
     env: &'a Env,
@@ -39,19 +40,19 @@ struct Pair<'a> {
 }
 
 fn with_pair<T>(
-    seed: u64,
+    load: Load,
     mistake: Option<Mistake>,
     test: impl AsyncFnOnce(Pair<'_>) -> Result<T, Status>,
 ) -> Result<T, String> {
-    runtime(seed).block_on(async {
-        let env = &Env::seeded_with(seed, mistake);
+    runtime(1).block_on(async {
+        let env = &Env::seeded_with(1, mistake);
         let scenario = Scenario {
             clients: 2,
-            metadata_servers: 1,
-            protected: true,
+            metadata_servers: 1 + u32::from(load == Load::Chains),
+            protected: load != Load::Chains,
             closes_early: true,
             links: LinkFaults::default(),
-            ..Scenario::calm(env, Load::Files)
+            ..Scenario::calm(env, load)
         };
         let world = &World::start(env, scenario).await?;
         env.sleep(10 * SECOND).await;
@@ -154,7 +155,7 @@ pub fn old_unlink(
     minutes: u32,
     mistake: Option<Mistake>,
 ) -> Result<(Result<(), StatusCode>, bool), String> {
-    with_pair(1, mistake, async |pair| {
+    with_pair(Load::Files, mistake, async |pair| {
         let (root, files) = (Identity::root(), &pair.hard.files);
         pair.other.write(b"file", 0, b"0").await?;
         files.lookup(&root, files.top(), b"file").await?;
@@ -179,10 +180,37 @@ pub fn old_unlink(
     })
 }
 
+/// This metadata server reaches only the manager and the hard mount, while the other mount makes a
+/// file. Returns whether the hard mount then says that there is no such file.
+pub fn lookup_at_a_lonely_server(server: usize, mistake: Option<Mistake>) -> Result<bool, String> {
+    with_pair(Load::Chains, mistake, async |pair| {
+        let (network, files) = (&pair.world.context.network, &pair.hard.files);
+        let is_missing = async || {
+            let root = Identity::root();
+            let found = files.lookup(&root, files.top(), b"file");
+            let found = pair.env.timeout(SECOND, found).await;
+            matches!(found, Ok(Err(status)) if status.code == StatusCode::NotFound)
+        };
+        assert!(is_missing().await);
+        let [lonely, other] =
+            [server, 1 - server].map(|it| pair.world.metadata[it].name().expect("it runs"));
+        let reached = [&manager::name(0), &load::name(1), lonely];
+        for host in pair.world.names() {
+            if !reached.contains(&&*host) {
+                network.cut(lonely, &host);
+                network.cut(&host, lonely);
+            }
+        }
+        pair.cut(other);
+        pair.other.write(b"file", 0, b"0").await?;
+        Ok(is_missing().await)
+    })
+}
+
 /// The mount writes `1` under a lock, or empties the file. It is cut off until the other one has
 /// got the lock and has written `2`. Returns what the file has in the end, or zero.
 pub fn change_under_a_lost_lock(truncates: bool, mistake: Option<Mistake>) -> Result<char, String> {
-    with_pair(1, mistake, async |pair| {
+    with_pair(Load::Files, mistake, async |pair| {
         let handle = pair.shared_file().await?;
         let (_, inode) = pair.hard.create(b"file", Access::Read).await?;
         lock(pair.hard, handle).await?;
@@ -212,7 +240,7 @@ pub fn change_under_a_lost_lock(truncates: bool, mistake: Option<Mistake>) -> Re
 
 /// A program is killed while it writes `1`, and the other mount writes `2`. Returns what stays.
 pub fn write_of_a_killed_program(mistake: Option<Mistake>) -> Result<char, String> {
-    with_pair(1, mistake, async |pair| {
+    with_pair(Load::Files, mistake, async |pair| {
         let (handle, departures) = (pair.shared_file().await?, Arc::default());
         pair.cut(pair.world.hosts[0].name().expect("it runs"));
         let writing = program(&departures).run(write(pair.hard, handle, b'1', false));
@@ -233,7 +261,7 @@ pub fn write_of_a_killed_program(mistake: Option<Mistake>) -> Result<char, Strin
 /// The mount is evicted while it writes `1`, and does not hear of it. The other one writes `2`.
 /// Returns what stays, and the seconds of the eviction.
 pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64), String> {
-    with_pair(1, mistake, async |pair| {
+    with_pair(Load::Files, mistake, async |pair| {
         let (handle, end) = (pair.shared_file().await?, Shutdown::new());
         let operator = pair.world.context.connect(OPERATOR, end.signal()).await?;
         lock(pair.hard, handle).await?;
@@ -263,7 +291,7 @@ pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64
 /// first one to 0o700. Returns the modes, and how many losses the mount reports (protocol JN3,
 /// JN8).
 pub fn edits_in_an_outage(has_arrived: bool) -> Result<(Vec<u32>, usize), String> {
-    with_pair(1, None, async |pair| {
+    with_pair(Load::Files, None, async |pair| {
         let (root, files, mut made) = (Identity::root(), &pair.hard.files, Vec::new());
         let chmod = |mode| AttrChange {
             mode: Some(mode),
