@@ -64,8 +64,13 @@ class World(Measured):
     def interrupt(self, step, party, *words):
         """Kills a party when the command begins a step. Returns whether it has so many steps."""
         self.settings.write_text("commit_us 100000\n")
-        command = subprocess.Popen([PROGRAM, "admin", *words, self.server], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-        steps = list(itertools.islice(command.stderr, step + 1))
+        # The last commit of the command that was killed before can still arrive. This one then has to refuse, once.
+        for _ in range(2):
+            command = subprocess.Popen([PROGRAM, "admin", *words, self.server], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+            steps = list(itertools.islice(command.stderr, step + 1))
+            if "another command or a server uses the store" not in "".join(steps):
+                break
+            command.communicate()
         assert "penstock:" not in "".join(steps), steps
         if party:
             self.stop(party, "KILL")
@@ -110,6 +115,8 @@ def moves():
         assert not works("admin", *to_fdb, world.server), "the prefix is not empty"
         world.configure("meta", fdb_prefix='"third/"')
         world.settings.write_text("away 1\n")
+        # Between two orders, the substitute has read its settings. Otherwise the move could begin, and seal the log.
+        world.order("count"), world.order("count")
         assert not works("admin", *to_fdb, world.server), "FoundationDB is away"
         world.start_all()
         assert world.content() == before
