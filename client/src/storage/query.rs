@@ -30,6 +30,7 @@ use types::{
 };
 
 use crate::{
+    Requester,
     storage::{PARTS_MAX, Shared, StorageClient},
     stripe,
 };
@@ -450,7 +451,14 @@ impl Shared {
         }
         let ticket = self
             .choice
-            .choose(map, chain, tried, self.env.now(), |_| false)
+            .choose(
+                map,
+                chain,
+                tried,
+                Requester::user().unwrap_or(0),
+                self.env.now(),
+                |_| false,
+            )
             .ok_or_else(|| stripe::not_serving(chain))?;
         tried.push(ticket.target);
         let request = QueryLastChunkRequest {
@@ -471,7 +479,7 @@ impl Shared {
         if let Err(status) = &result
             && is_silence(status.code)
         {
-            self.choice.avoid(ticket.node, self.env.now());
+            self.choice.avoid(&ticket, self.env.now());
         }
         result
     }

@@ -1,12 +1,15 @@
 //! Chooses the serving replica of a chain that a read asks (protocol D5).
 //!
 //! The adaptive choice estimates how long each replica will take: its recent latency, multiplied by
-//! the reads of this client that are under way there, including the new one. Latency is measured
+//! the reads of this user that are under way there, including the new one. Latency is measured
 //! for each disk; missing answers and reads under way are counted for each node, so that the client
 //! learns about a node from the reads of all its chains. Replicas that are about as fast as the
 //! best one count as equal and are asked in turn. Otherwise all clients that see the same small
 //! difference would ask the same replica. The measured latency of a slow replica decreases with
 //! time, because the client would never see that it has recovered if it did not ask.
+//!
+//! All of this is kept for each user, because each has its own queue at a disk (protocol FA1). The
+//! long queue of one user says nothing about where another one waits least.
 //!
 //! A small read joins a request that is about to be sent to one of these equal replicas, because
 //! both ends and the network then handle one message instead of two. The number of reads under way
@@ -37,6 +40,9 @@ const SLACK_MICROS: u64 = 200;
 /// join a request to it.
 const JOINED_MAX: u64 = 16;
 
+/// With so many users, those without reads under way are forgotten.
+const USERS_MAX: usize = 64;
+
 /// How reads choose among the serving replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplicaChoice {
@@ -53,7 +59,7 @@ pub enum ReplicaChoice {
 }
 
 /// Chooses the replica for each read, and measures how fast the replicas answer. Holds an entry for
-/// each node and disk that was ever read from.
+/// each node and disk that one of the recent users has read from.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TargetChoice {
     policy: ReplicaChoice,
@@ -62,10 +68,24 @@ pub(crate) struct TargetChoice {
 
 #[derive(Debug, Default)]
 struct NodeLoads {
-    nodes: BTreeMap<NodeId, Load>,
-    disks: BTreeMap<(NodeId, DiskIndex), Disk>,
+    users: BTreeMap<u32, UserLoads>,
     /// The number of choices so far.
     choices: u64,
+}
+
+#[derive(Debug, Default)]
+struct UserLoads {
+    nodes: BTreeMap<NodeId, Load>,
+    disks: BTreeMap<(NodeId, DiskIndex), Disk>,
+}
+
+impl NodeLoads {
+    fn make_space_for(&mut self, user: u32) {
+        if self.users.len() >= USERS_MAX && !self.users.contains_key(&user) {
+            self.users
+                .retain(|_, it| it.nodes.values().any(|load| load.outstanding > 0));
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -136,15 +156,18 @@ impl TargetChoice {
         map: &RoutingInfo,
         chain: &Chain,
         tried: &[TargetId],
+        user: u32,
         now: Instant,
         is_leaving: impl Fn(NodeId) -> bool,
     ) -> Option<ReadTicket> {
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
+        state.make_space_for(user);
+        let own = state.users.entry(user).or_default();
         let candidate = |target| {
             let entry = map.targets.get(&target)?;
             let (node, disk) = (entry.node, entry.disk);
-            let load = state.nodes.get(&node).copied().unwrap_or_default();
-            let measured = state.disks.get(&(node, disk)).copied().unwrap_or_default();
+            let load = own.nodes.get(&node).copied().unwrap_or_default();
+            let measured = own.disks.get(&(node, disk)).copied().unwrap_or_default();
             Some(Candidate {
                 target,
                 node,
@@ -184,28 +207,30 @@ impl TargetChoice {
             target, node, disk, ..
         } = candidates[chosen];
         state.choices += 1;
-        let choices = state.choices;
-        state.disks.entry((node, disk)).or_default().asked = choices;
-        state.nodes.entry(node).or_default().outstanding += 1;
+        own.disks.entry((node, disk)).or_default().asked = state.choices;
+        own.nodes.entry(node).or_default().outstanding += 1;
         Some(ReadTicket {
             loads: self.state.clone(),
+            user,
             target,
             node,
             disk,
         })
     }
 
-    /// `node` did not answer: asks it last for a while.
-    pub(crate) fn avoid(&self, node: NodeId, now: Instant) {
+    /// The node of this ticket did not answer: its user asks it last for a while.
+    pub(crate) fn avoid(&self, ticket: &ReadTicket, now: Instant) {
         let mut state = self.state.lock();
-        state.nodes.entry(node).or_default().avoid_until = Some(now + AVOID);
+        let own = state.users.entry(ticket.user).or_default();
+        own.nodes.entry(ticket.node).or_default().avoid_until = Some(now + AVOID);
     }
 
     /// The read with this ticket took this long, or at least this long if it was abandoned.
     pub(crate) fn took(&self, ticket: &ReadTicket, took: Duration, now: Instant) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let mut state = self.state.lock();
-        let disk = state.disks.entry((ticket.node, ticket.disk)).or_default();
+        let own = state.users.entry(ticket.user).or_default();
+        let disk = own.disks.entry((ticket.node, ticket.disk)).or_default();
         let latency = match disk.latency {
             Some(before) => before.mean_with(micros, now),
             None => micros,
@@ -242,6 +267,7 @@ impl Latency {
 #[derive(Debug)]
 pub(crate) struct ReadTicket {
     loads: Arc<Mutex<NodeLoads>>,
+    user: u32,
     pub(crate) target: TargetId,
     pub(crate) node: NodeId,
     pub(crate) disk: DiskIndex,
@@ -249,7 +275,9 @@ pub(crate) struct ReadTicket {
 
 impl Drop for ReadTicket {
     fn drop(&mut self) {
-        if let Some(load) = self.loads.lock().nodes.get_mut(&self.node) {
+        if let Some(own) = self.loads.lock().users.get_mut(&self.user)
+            && let Some(load) = own.nodes.get_mut(&self.node)
+        {
             load.outstanding -= 1;
         }
     }

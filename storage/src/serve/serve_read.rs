@@ -259,7 +259,13 @@ async fn permit<'a>(
         .queue
         .enter(&node.env, incoming.sharer(), incoming.caller.client, cost)
         .await;
-    if permit.as_ref().is_some_and(Permit::has_waited) && node.env.now() >= incoming.deadline {
+    // The head of a long queue is always close to its deadline. If such reads were begun, the disk
+    // would work mostly for callers that have given up.
+    let is_late = || {
+        let now = node.env.now();
+        now + now.saturating_duration_since(incoming.started) / 8 >= incoming.deadline
+    };
+    if permit.as_ref().is_some_and(Permit::has_waited) && is_late() {
         return Err(Status::new(
             StatusCode::DeadlineExceeded,
             "the disk was busy until the deadline",

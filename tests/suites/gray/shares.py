@@ -61,6 +61,8 @@ def floods(world):
     # The kernel grants a throttled disk its operations up to 100 ms apart. Clients read up to 5 % of the ranges twice (protocol D5).
     if alone[0] * 1.05 < 0.97 * 4 * rate or not 1 / 1.5 <= deep[0] / shallow[0] <= 1.5 or small[1] > 0.13:
         yield "the shares are not fair"
+    if deep[0] + shallow[0] < 0.9 * 4 * (rate // 2):
+        yield "the disks have worked for reads that were given up"
 
 
 def disk_burst(world):

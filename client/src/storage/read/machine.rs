@@ -351,9 +351,14 @@ impl<M: Memory> Machine<M> {
         let (range, call) = (part.wanted.chunk, &self.calls[part.call.0]);
         let chain = part.wanted.chain(world.map)?;
         let is_leaving = |node| range.length as usize <= SMALL_MAX && self.lanes.is_leaving(node);
-        let ticket = self
-            .choice
-            .choose(world.map, chain, &part.tried, world.now, is_leaving);
+        let ticket = self.choice.choose(
+            world.map,
+            chain,
+            &part.tried,
+            call.user,
+            world.now,
+            is_leaving,
+        );
         let ticket = ticket.ok_or_else(|| stripe::not_serving(chain))?;
         part.tried.push(ticket.target);
         let item = ReadItem {

@@ -425,7 +425,7 @@ impl Request<'_> {
         tracing::debug!(%chunk, %target, %status, "a replica has failed a read");
         self.shared.failed_with(capability, chunk.inode, status);
         if is_silence(status.code) {
-            self.shared.choice.avoid(self.node, now);
+            self.shared.choice.avoid(&attempt.ticket, now);
         }
     }
 

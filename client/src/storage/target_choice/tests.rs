@@ -55,7 +55,7 @@ impl TargetChoice {
         tried: &[TargetId],
         now: Instant,
     ) -> Option<ReadTicket> {
-        self.choose(map, chain, tried, now, |_| false)
+        self.choose(map, chain, tried, 0, now, |_| false)
     }
 }
 
@@ -104,6 +104,26 @@ async fn the_replica_with_the_fewest_reads_under_way_is_asked() {
     let freed = second.target;
     drop(second);
     assert_eq!(choose().target, freed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_long_queues_of_one_user_do_not_push_another_one_to_one_replica() {
+    let (now, choice, (map, all)) = (Env::seeded(1).now(), TargetChoice::default(), map());
+    let choose = |chain: &Chain, user| {
+        choice
+            .choose(&map, chain, &[], user, now, |_| false)
+            .unwrap()
+    };
+    let flood = Vec::from_iter((0..200).map(|_| choose(&chain(&[1, 2]), 1)));
+    flood.iter().for_each(|it| choice.took(it, 5000 * MS, now));
+    choice.took(&choose(&chain(&[3]), 1), MS, now);
+    let few = Vec::from_iter((0..12).map(|_| choose(&all, 2)));
+    let asked = Vec::from_iter(few.iter().map(|it| it.target.0));
+    assert_eq!([1, 2, 3].map(|target| count(&asked, target)), [4; 3]);
+
+    (3..1000).for_each(|user| drop(choose(&all, user)));
+    let users = &choice.state.lock().users;
+    assert!(users.len() <= USERS_MAX && users.contains_key(&1) && users.contains_key(&2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,7 +216,12 @@ async fn a_replica_that_failed_is_asked_last_and_a_silent_node_for_a_while() {
         let ticket = choice.alone(&map, &all, &tried, env.now()).unwrap();
         assert_eq!(ticket.target, TargetId(3));
     }
-    choice.avoid(NodeId(3), env.now());
+    choice.avoid(
+        &choice
+            .alone(&map().0, &self::chain(&[3]), &[], env.now())
+            .unwrap(),
+        env.now(),
+    );
     let two = chain(&[2, 3]);
     assert_eq!(ask(&choice, &two, env.now(), 6, |_| None), [2; 6]);
     let every = [TargetId(1), TargetId(2), TargetId(3)];
@@ -216,7 +241,9 @@ async fn reads_join_a_request_that_is_about_to_leave() {
     ask(&choice, &chain, env.now(), 30, one_slow);
     let join = |node| {
         let leaves = |other| other == NodeId(node);
-        choice.choose(&map, &chain, &[], env.now(), leaves).unwrap()
+        choice
+            .choose(&map, &chain, &[], 0, env.now(), leaves)
+            .unwrap()
     };
     let joined: Vec<_> = (0..JOINED_MAX).map(|_| join(2)).collect();
     assert!(joined.iter().all(|ticket| ticket.target == TargetId(2)));
