@@ -20,8 +20,8 @@ mod write_back;
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use client::{Client, Reply, Since};
-use common::{buf::RegisteredBuf, env::Env, shutdown::ShutdownSignal};
-use files::{Cache, FileSystem, Freshness, HandleId, ListContent, Listing, OnConflict, ReadInto};
+use common::{env::Env, shutdown::ShutdownSignal};
+use files::{Cache, FileSystem, Freshness, HandleId, ListContent, Listing, OnConflict, Pieces};
 use handover::Word as _;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
@@ -350,7 +350,7 @@ impl Core {
         offset: u64,
         length: u32,
         flags: i32,
-    ) -> Result<Option<RegisteredBuf>, Status> {
+    ) -> Result<Option<Pieces>, Status> {
         self.cache.reads(handle, inode);
         if flags & libc::O_DIRECT != 0 {
             // The program reads what is on the chains, not what is in a cache.
@@ -363,11 +363,9 @@ impl Core {
         } else {
             Freshness::Cached
         };
-        Ok(self
-            .files
-            .read(handle, offset, ReadInto::Buffer(length, freshness))
-            .await?
-            .bytes)
+        self.files
+            .read_pieces(handle, offset, length, freshness)
+            .await
     }
 
     pub(crate) fn open_dir(&self, identity: &Identity, inode: InodeId) -> HandleId {

@@ -122,7 +122,7 @@ pub use self::{
         Landed, Read, ReadInto,
         batch::{BatchRead, BatchResult, ReadBatch},
     },
-    read::Freshness,
+    read::{Freshness, pieces::Pieces},
 };
 
 /// The default number of operations of one user that run at the same time. It applies separately to

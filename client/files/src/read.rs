@@ -3,16 +3,17 @@
 //! **Bytes that no chunk holds read as zeros only if they can be a hole** (protocol DU10).
 //! Otherwise they are lost, and the read fails.
 
+pub(crate) mod pieces;
 pub(crate) mod prefetch;
 pub(crate) mod usage;
 
 use std::sync::Arc;
 
 use client::Found;
-use common::buf::RegisteredBuf;
 use futures::future::BoxFuture;
 use types::status::{Status, StatusCode};
 
+use self::pieces::Pieces;
 use crate::{
     cache::inode::ContentStamp,
     context::Context,
@@ -29,14 +30,14 @@ const READS_MAX: usize = 64;
 
 /// What one attempt has read.
 struct Attempt {
-    buf: Option<RegisteredBuf>,
+    buf: Option<Pieces>,
     found: Found,
     /// Bytes are missing, and this client knows no reason for it.
     is_suspect: bool,
 }
 
 impl Attempt {
-    fn complete(buf: Option<RegisteredBuf>) -> Self {
+    fn complete(buf: Option<Pieces>) -> Self {
         Self {
             buf,
             found: Found::All,
@@ -46,10 +47,7 @@ impl Attempt {
 
     /// Drops the bytes behind the first `length`.
     fn within(mut self, length: usize) -> Self {
-        if let Some(buf) = &mut self.buf {
-            buf.truncate(length);
-        }
-        self.buf.take_if(|buf| buf.is_empty());
+        self.buf = self.buf.and_then(|buf| buf.within(length));
         self
     }
 }
@@ -104,7 +102,7 @@ impl Reads {
         offset: u64,
         length: u32,
         freshness: Freshness,
-    ) -> BoxFuture<'_, Result<(Option<RegisteredBuf>, Found), Status>> {
+    ) -> BoxFuture<'_, Result<(Option<Pieces>, Found), Status>> {
         Box::pin(async move {
             let handle = self.ctx.handles.file(handle)?;
             let file = &handle.file;
@@ -221,13 +219,13 @@ impl Reads {
         let buffered = self.writes.buffered(file, offset, length);
         let buffered = match buffered {
             Some((bytes, parts)) if parts.first() == Some(&(0..length)) => {
-                return Ok(Attempt::complete(Some(bytes)));
+                return Ok(Attempt::complete(Some(bytes.into())));
             }
             buffered => buffered,
         };
         let began = self.ctx.env().now();
         let read = self.read_chains(handle, offset, length, freshness);
-        let (mut buf, found) = read.await?;
+        let (buf, found) = read.await?;
         if found != Found::All {
             // Missing bytes can be a hole only if the file still exists with this length. Otherwise
             // they were cut off, and they were not zeros.
@@ -237,14 +235,16 @@ impl Reads {
             // behind the end are not in the file before their length was reported.
             self.refresh(handle).await?;
         }
-        buf.truncate(left(file, offset));
-        if let Some((bytes, parts)) = buffered {
+        let mut buf = buf.within(left(file, offset));
+        if let Some((bytes, parts)) = buffered
+            && let Some(mut whole) = buf.take().map(|it| it.joined(self.ctx.buffers()))
+        {
             for part in parts {
-                let part = part.start.min(buf.len())..part.end.min(buf.len());
-                buf[part.clone()].copy_from_slice(&bytes[part]);
+                let part = part.start.min(whole.len())..part.end.min(whole.len());
+                whole[part.clone()].copy_from_slice(&bytes[part]);
             }
+            buf = Some(whole.into());
         }
-        let buf = Some(buf).filter(|buf| !buf.is_empty());
         let is_suspect = found != Found::All && is_sent && buf.is_some() && file.seems_dense();
         Ok(Attempt {
             buf,
@@ -260,7 +260,7 @@ impl Reads {
         offset: u64,
         length: usize,
         freshness: Freshness,
-    ) -> Result<(RegisteredBuf, Found), Status> {
+    ) -> Result<(Pieces, Found), Status> {
         let file = &handle.file;
         if freshness == Freshness::Cached {
             let (ctx, start) = (&self.ctx, bytes_between(0, offset));
@@ -278,7 +278,7 @@ impl Reads {
                 ctx.buffers(),
                 current,
             ) {
-                return Ok((kept, Found::All));
+                return Ok((kept.into(), Found::All));
             }
             let range = offset..offset + length as u64;
             let tenant = ctx.cache.tenant(handle.identity.uid, file.inode);
@@ -289,6 +289,7 @@ impl Reads {
             }
         }
         let buf = self.ctx.buffers().allocate(length);
-        self.ctx.read_content(file, offset, buf).await
+        let (buf, found) = self.ctx.read_content(file, offset, buf).await?;
+        Ok((buf.into(), found))
     }
 }

@@ -89,8 +89,13 @@ impl Reply {
     }
 
     /// What was read: the content of a file, the target of a link, or an extended attribute.
-    pub fn data(mut self, data: &[u8]) {
-        self.send(0, &[data]);
+    pub fn data(self, data: &[u8]) {
+        self.pieces(&[data]);
+    }
+
+    /// The same as `data`, from several buffers.
+    pub fn pieces(mut self, pieces: &[&[u8]]) {
+        self.send(0, pieces);
     }
 
     /// How many bytes were written.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use common::buf::RegisteredBuf;
+use files::Pieces;
 use types::{
     id::InodeId,
     status::{Status, StatusCode},
@@ -40,7 +40,7 @@ impl Core {
         size: u32,
         flags: i32,
         thread: u32,
-    ) -> Result<(Option<RegisteredBuf>, Option<Shortening<'_>>), i32> {
+    ) -> Result<(Option<Pieces>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
         // Such a write can wait for the chains as long as any operation. No other one begins while
         // this read has the pages.
@@ -56,10 +56,10 @@ impl Core {
         for attempt in 0..ATTEMPTS_MAX {
             let buf = self.read(file, offset, size, flags).await;
             let buf = buf.map_err(|status| errno::of("read", &status))?;
-            let content = buf.as_deref().unwrap_or_default();
+            let content = buf.as_ref().map(Pieces::slices).unwrap_or_default();
             let mut read = ShortRead {
                 range: range.clone(),
-                end: offset.saturating_add(content.len() as u64),
+                end: offset.saturating_add((content[0].len() + content[1].len()) as u64),
                 thread,
                 received,
                 blocked_writes: Vec::new(),
@@ -85,7 +85,7 @@ impl Core {
                 Verdict::Answer | Verdict::Shorten => {
                     let shortens = verdict == Verdict::Shorten;
                     let shortening = shortens.then(|| self.cache.shortening(file.inode, &read));
-                    self.cache.fills_pages(file.inode, offset, size, content);
+                    self.cache.fills_pages(file.inode, offset, size, &content);
                     return Ok((buf, shortening));
                 }
                 Verdict::Wait | Verdict::Notify if attempt == 0 => {}

@@ -439,7 +439,7 @@ impl KernelCache {
         inode: InodeId,
         offset: u64,
         length: u32,
-        content: &[u8],
+        content: &[&[u8]],
     ) {
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         if self.images.read(inode, offset, length, content) {

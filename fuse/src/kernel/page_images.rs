@@ -17,6 +17,7 @@
 //! The memory is limited. If it is used up, the kernel has to drop the oldest pages first.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, HashMap, VecDeque},
     ops::Range,
 };
@@ -183,7 +184,13 @@ impl PageImages {
     /// Notes that the kernel fills pages with `content`, and with zeros up to `length` bytes.
     /// Returns true if there are too many remembered pages: then the caller calls `oldest` and
     /// `dropped` until there are not.
-    pub(crate) fn read(&self, inode: InodeId, offset: u64, length: usize, content: &[u8]) -> bool {
+    pub(crate) fn read(
+        &self,
+        inode: InodeId,
+        offset: u64,
+        length: usize,
+        content: &[&[u8]],
+    ) -> bool {
         let images = &mut *self.0.lock();
         let Some(file) = images.files.get(&inode) else {
             return false;
@@ -193,6 +200,10 @@ impl PageImages {
             images.forget(inode);
             return false;
         }
+        let content = match content {
+            [whole] | [whole, []] => Cow::Borrowed(*whole),
+            pieces => Cow::Owned(pieces.concat()),
+        };
         images.last_read += 1;
         let number = images.last_read;
         for (page, start) in (offset / PAGE as u64..).zip((0..length).step_by(PAGE)) {
@@ -358,7 +369,7 @@ mod tests {
     fn only_changed_bytes_are_sent_and_only_once() {
         let images = mapped();
         let old = vec![1; 2 * PAGE];
-        images.read(FILE, 0, 2 * PAGE, &old);
+        images.read(FILE, 0, 2 * PAGE, &[&old[..100], &old[100..]]);
         let mut new = old.clone();
         (new[3], new[100], new[107], new[PAGE - 1], new[PAGE]) = (2, 2, 2, 2, 2);
         let parts = [3..4, 100..108, PAGE - 1..PAGE + 1];
@@ -378,19 +389,19 @@ mod tests {
     #[test]
     fn zeros_behind_the_end_of_the_file_are_not_sent() {
         let images = mapped();
-        images.read(FILE, 0, PAGE, b"short");
+        images.read(FILE, 0, PAGE, &[b"short"]);
         // The file has grown since, so the kernel writes back more.
         let mut new = vec![0; 300];
         new[..5].copy_from_slice(b"Short");
         assert_eq!(images.changes(FILE, 0, &new), [0..1]);
-        images.read(FILE, PAGE as u64, PAGE, b"");
+        images.read(FILE, PAGE as u64, PAGE, &[b""]);
         assert_eq!(images.changes(FILE, PAGE as u64, &new[8..]), []);
     }
 
     #[test]
     fn what_was_written_with_write_is_not_sent_again() {
         let images = mapped();
-        images.read(FILE, 0, 2 * PAGE, &[1; 2 * PAGE]);
+        images.read(FILE, 0, 2 * PAGE, &[&[1; 2 * PAGE]]);
         images.written(FILE, PAGE as u64 - 2, &[7; 4]);
         let mut new = vec![1; 2 * PAGE];
         new[PAGE - 2..PAGE + 2].fill(7);
@@ -402,7 +413,7 @@ mod tests {
     #[test]
     fn bytes_that_became_zeros_and_have_their_old_value_again_are_sent() {
         let images = mapped();
-        images.read(FILE, 0, PAGE, &[1; PAGE]);
+        images.read(FILE, 0, PAGE, &[&[1; PAGE]]);
         images.zeroed(FILE, 10..20);
         images.zeroed(FILE, 4000..u64::MAX);
         assert_eq!(images.changes(FILE, 0, &[1; PAGE]), [10..20, 4000..PAGE]);
@@ -415,7 +426,7 @@ mod tests {
         assert!(!images.opened(FILE));
         images.closed(FILE);
         images.dropped_all(FILE);
-        images.read(FILE, 0, PAGE, &[1; PAGE]);
+        images.read(FILE, 0, PAGE, &[&[1; PAGE]]);
         assert!(images.opened(FILE) && images.can_be_mapped(FILE));
         images.closed(FILE);
         images.closed(FILE);
@@ -423,7 +434,7 @@ mod tests {
         assert!(images.opened(FILE));
         images.closed(FILE);
         // A program that only reads the file fills this page.
-        images.read(FILE, PAGE as u64, PAGE, &[1; PAGE]);
+        images.read(FILE, PAGE as u64, PAGE, &[&[1; PAGE]]);
         assert!(!images.opened(FILE));
         assert_eq!(images.0.lock().bytes, 0);
         images.forget(FILE);
@@ -434,7 +445,7 @@ mod tests {
     fn a_page_that_is_read_again_and_again_needs_no_more_memory() {
         let images = mapped();
         for _ in 0..3 * READS_MIN {
-            images.read(FILE, 0, PAGE, &[1; PAGE]);
+            images.read(FILE, 0, PAGE, &[&[1; PAGE]]);
         }
         let images = images.0.lock();
         assert!(images.reads.len() <= READS_MIN && images.pages == 1);
@@ -447,7 +458,7 @@ mod tests {
         let piece = vec![1; 1 << 20];
         let length = piece.len() as u64;
         let mut number = 0;
-        while !images.read(FILE, number * length, piece.len(), &piece) {
+        while !images.read(FILE, number * length, piece.len(), &[&piece]) {
             number += 1;
         }
         assert!(number * length > BYTES_MAX as u64 / 10 * 9);
@@ -458,7 +469,7 @@ mod tests {
         };
         assert_eq!(range, expected);
         // The kernel reads the first page again meanwhile.
-        images.read(FILE, 0, PAGE, &piece[..PAGE]);
+        images.read(FILE, 0, PAGE, &[&piece[..PAGE]]);
         images.dropped(number, &range);
         assert_eq!(images.oldest(), None);
         assert_eq!(

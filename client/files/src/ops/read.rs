@@ -7,7 +7,7 @@ use client::Found;
 use common::buf::{ProgramBuf, RegisteredBuf};
 use types::status::Status;
 
-use crate::{FileSystem, read::Freshness, tables::handles::HandleId};
+use crate::{FileSystem, Pieces, read::Freshness, tables::handles::HandleId};
 
 /// Where the bytes of a read go. A number stands for a buffer with `Freshness::Current`.
 #[derive(Debug)]
@@ -77,9 +77,27 @@ impl FileSystem {
             .read_file(handle, offset, length, freshness)
             .await?;
         Ok(Read {
-            bytes,
+            bytes: bytes.map(|it| it.joined(self.ctx.buffers())),
             found,
             landed: Landed::Assembled,
         })
+    }
+
+    /// Like `read`, but does not copy bytes that were read ahead into one buffer.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub async fn read_pieces(
+        &self,
+        handle: HandleId,
+        offset: u64,
+        length: u32,
+        freshness: Freshness,
+    ) -> Result<Option<Pieces>, Status> {
+        let read = self
+            .parts
+            .reads
+            .read_file(handle, offset, length, freshness);
+        Ok(read.await?.0)
     }
 }

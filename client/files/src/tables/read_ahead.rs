@@ -49,7 +49,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Found, Requester, join};
+use client::{Found, Requester};
 use common::{buf::RegisteredBuf, config::memory::scaled, env::Instant, sync::Mutex};
 use types::{id::InodeId, status::Status};
 
@@ -62,6 +62,7 @@ use crate::{
     Client,
     cache::inode::{ContentVersion, InodeState},
     metrics, operation,
+    read::pieces::Pieces,
 };
 
 /// The default limit for the fetched data of all files.
@@ -326,7 +327,7 @@ impl ReadAhead {
         file: &Arc<OpenFile>,
         range: &Range<u64>,
         may_fetch: bool,
-    ) -> Result<Option<RegisteredBuf>, Status> {
+    ) -> Result<Option<Pieces>, Status> {
         let env = &self.client.env;
         // The kernel reads such a file with one request.
         if file.length() <= PIECE_BYTES || self.table.memory_max.load(Ordering::Relaxed) == 0 {
@@ -354,9 +355,12 @@ impl ReadAhead {
                 Taken::Ready(parts) => {
                     let length = parts.iter().map(|part| part.buf.len()).sum();
                     metrics::used_fetched(length);
-                    let parts = parts.into_iter().map(|part| part.buf);
-                    let buf = join(parts, length, self.client.endpoint.buffers());
-                    return Ok(Some(buf));
+                    let parts = parts.into_iter().map(|part| part.buf).collect();
+                    return Ok(Some(Pieces::of(
+                        parts,
+                        length,
+                        self.client.endpoint.buffers(),
+                    )));
                 }
             }
         }

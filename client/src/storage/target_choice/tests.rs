@@ -216,12 +216,9 @@ async fn a_replica_that_failed_is_asked_last_and_a_silent_node_for_a_while() {
         let ticket = choice.alone(&map, &all, &tried, env.now()).unwrap();
         assert_eq!(ticket.target, TargetId(3));
     }
-    choice.avoid(
-        &choice
-            .alone(&map().0, &self::chain(&[3]), &[], env.now())
-            .unwrap(),
-        env.now(),
-    );
+    let silent = choice.alone(&map, &all, &tried, env.now()).unwrap();
+    choice.avoid(&silent, env.now());
+    drop(silent);
     let two = chain(&[2, 3]);
     assert_eq!(ask(&choice, &two, env.now(), 6, |_| None), [2; 6]);
     let every = [TargetId(1), TargetId(2), TargetId(3)];

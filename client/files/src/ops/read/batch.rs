@@ -11,7 +11,9 @@ use common::{
     buf::{BUF_ALIGN, ProgramBuf, RegisteredBuf},
     env::Instant,
 };
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
+};
 use types::{id::InodeId, layout::Layout, status::Status};
 
 use super::{Landed, Read};
@@ -245,6 +247,8 @@ impl ReadBatch<'_> {
             read.length,
             Freshness::UpToEnd,
         );
+        let pool = self.files.buffers();
+        let reading = reading.map_ok(|(bytes, found)| (bytes.map(|it| it.joined(pool)), found));
         let others = self.others.get_or_insert_default();
         others.push(reading.map(move |result| (index, result)).boxed());
     }

@@ -7,7 +7,7 @@
 //!   in parallel, so they arrive in any order; a run consists of all that touch. Nothing is fetched
 //!   before a run is longer than [`BURST_READS`] of its longest reads, because the kernel asks for
 //!   more than a program uses. Then at most as much is fetched ahead as the run has read since. So
-//!   a run that ends has fetched little in vain.
+//!   a run that ends has fetched little in vain. Only the rest of a chunk is fetched earlier.
 //! - **Strides**: reads of the same length at a constant distance, forwards or backwards, from the
 //!   fourth one on.
 //!
@@ -85,9 +85,6 @@ struct Run {
     /// Everything between these two was read or is fetched.
     fetched_from: u64,
     fetched_to: u64,
-    /// Where the kernel's longest requests begin, modulo `PIECE_BYTES`. Pieces begin there too,
-    /// because a request that is exactly one piece needs no copy.
-    phase: u64,
 }
 
 impl Run {
@@ -102,11 +99,6 @@ impl Run {
             longest: bytes,
             fetched_from: read.start,
             fetched_to: read.end,
-            phase: if bytes >= PIECE_BYTES {
-                read.end % PIECE_BYTES
-            } else {
-                0
-            },
         }
     }
 
@@ -150,11 +142,6 @@ impl Run {
             longest: self.longest.max(later.longest),
             fetched_from: self.fetched_from.min(later.fetched_from),
             fetched_to: self.fetched_to.max(later.fetched_to),
-            phase: if later.longest >= PIECE_BYTES {
-                later.phase
-            } else {
-                self.phase
-            },
         }
     }
 
@@ -165,14 +152,13 @@ impl Run {
 
     /// The next range to fetch, if it begins less than `window` bytes ahead.
     fn next(&mut self, window: u64, file_end: u64) -> Option<Range<u64>> {
-        // A read that needs more than one piece needs a copy, and a read of which some is missing
+        // A read that needs more than two pieces needs a copy, and a read of which some is missing
         // is read twice.
         let unit = self.longest.max(window).max(1).next_power_of_two();
         let unit = unit.clamp(PIECE_BYTES_MIN, PIECE_BYTES);
         if self.end_moved >= self.start_moved {
             let from = self.fetched_to;
-            let past = (from + PIECE_BYTES - self.phase) % unit;
-            let to = (from + unit - past).min(file_end);
+            let to = (from + unit - from % unit).min(file_end);
             let is_near = from < to && from < self.end + window;
             is_near.then(|| {
                 self.fetched_to = to;
@@ -251,6 +237,8 @@ impl Pattern {
         // were read before.
         adjoining.sort_by_key(|other| Reverse(other.bytes));
         let is_alone = adjoining.is_empty();
+        let before = adjoining.iter().filter(|other| other.start < read.start);
+        let fetched_to = before.map(|other| other.fetched_to).max();
         for other in adjoining {
             run = other.join(run);
         }
@@ -262,7 +250,8 @@ impl Pattern {
             let is_outside = |read: &Range<u64>| read.start < run.start || read.end > run.end;
             self.strides.retain(|stride| is_outside(&stride.last));
             self.starts.retain(is_outside);
-            self.continue_run(&mut run, file_end)
+            let own = fetched_to.map(|to| self.by_chunks(read, to, &mut run, file_end));
+            self.continue_run(&mut run, own.unwrap_or_default(), file_end)
         };
         self.remember(run);
         self.pace = self.pace.saturating_add(read.end - read.start);
@@ -298,13 +287,47 @@ impl Pattern {
         }
     }
 
-    fn continue_run(&self, run: &mut Run, file_end: u64) -> Vec<Range<u64>> {
-        let reach = self.pace.min(self.reach * PIECE_BYTES);
-        let window = run.proven_bytes().min(reach);
-        if window == 0 {
+    /// Fetches a read itself if it lies in two chunks, with the rest of the second one if the
+    /// program will probably need that soon. Otherwise each of the kernel's longest requests would
+    /// cause two requests to storage nodes. Before the read, its run was fetched up to `fetched_to`.
+    fn by_chunks(
+        &self,
+        read: &Range<u64>,
+        fetched_to: u64,
+        run: &mut Run,
+        file_end: u64,
+    ) -> Vec<Range<u64>> {
+        let middle = (read.start + 1).next_multiple_of(PIECE_BYTES);
+        // The second request after a page fault is a page shorter than the others.
+        let is_long = read.end - read.start > PIECE_BYTES / 4 * 3;
+        let goes_on = is_long && read.end == run.end && self.pace.min(self.reach) > 0;
+        let is_needed = goes_on || fetched_to > read.start;
+        if !is_needed || middle >= read.end || fetched_to >= read.end {
             return Vec::new();
         }
-        let mut wanted: Vec<_> = iter::from_fn(|| run.next(window, file_end)).collect();
+        let rest = if goes_on {
+            middle.saturating_add(PIECE_BYTES).min(file_end)
+        } else {
+            0
+        };
+        let end = read.end.max(rest);
+        run.fetched_to = run.fetched_to.max(end);
+        // The first piece is usually there, and is then not fetched again.
+        vec![read.start..middle, middle..end]
+    }
+
+    /// Adds to `wanted` what lies ahead of a run.
+    fn continue_run(
+        &self,
+        run: &mut Run,
+        mut wanted: Vec<Range<u64>>,
+        file_end: u64,
+    ) -> Vec<Range<u64>> {
+        let reach = self.pace.min(self.reach * PIECE_BYTES);
+        let window = run.proven_bytes().min(reach);
+        if window > 0 {
+            wanted.extend(iter::from_fn(|| run.next(window, file_end)));
+        }
         // Some of it may have been read already, out of order or by another program. The rest of
         // such a piece stays, because a read of which some is missing is read twice.
         wanted.retain_mut(|piece| {

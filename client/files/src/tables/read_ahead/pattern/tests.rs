@@ -22,6 +22,8 @@ struct Replay {
     read: u64,
     hits: u64,
     fetched: u64,
+    /// The number of fetches.
+    pieces: u64,
     /// Fetched although a program has read it already, or the other way round.
     twice: u64,
 }
@@ -40,6 +42,7 @@ impl Replay {
             if pages(&piece).any(|page| self.ready.contains(&page)) {
                 continue;
             }
+            self.pieces += 1;
             self.fetched += piece.end - piece.start;
             for page in pages(&piece) {
                 if self.cached.contains(&page) || !self.ready.insert(page) {
@@ -136,7 +139,8 @@ fn one_page_fault_is_no_pattern() {
     let faults = (0..100).map(|n| n * n * 7919 % 1_000_003 * MIB + n * PAGE);
     let reads = faults.flat_map(|at| in_order(at, at + 4 * MIB, MIB));
     let replay = Replay::of(reads, 1024 * GIB);
-    assert_eq!(replay.fetched, 0);
+    assert!(replay.ready.len() as u64 * PAGE < 100 * MIB);
+    assert_eq!(replay.twice, 0);
 }
 
 /// What Linux sends when a program copies a tensor of a mapped file, with 1 MiB of read-ahead.
@@ -145,10 +149,38 @@ fn mapped_forwards(start: u64, length: u64) -> Vec<Range<u64>> {
 }
 
 #[test]
-fn nothing_is_fetched_behind_small_tensors() {
+fn small_tensors_are_fetched_in_whole_chunks_and_nothing_behind_them() {
     let starts = [40, 16, 88, 64, 28].map(|mib| mib * MIB);
     let reads = starts.map(|start| mapped_forwards(start, 4 * MIB));
-    assert_eq!(Replay::of(reads.concat(), GIB).fetched, 0);
+    let replay = Replay::of(reads.concat(), GIB);
+    assert_eq!((replay.hits, replay.twice), (5 * 5 * MIB, 0));
+    assert_eq!((replay.pieces, replay.fetched), (5 * 6, 5 * 11 * MIB / 2));
+}
+
+#[test]
+fn the_rest_of_a_chunk_is_used_by_the_read_that_closes_a_gap() {
+    let later = mapped_forwards(20 * MIB, 4 * MIB);
+    let gap = in_order(16 * MIB + MIB / 2, later[0].start, MIB);
+    let replay = Replay::of([later, gap].concat(), GIB);
+    assert_eq!((replay.hits, replay.twice), (7 * MIB, 0));
+}
+
+#[test]
+fn whole_chunks_are_fetched_from_the_second_request_of_a_page_fault() {
+    // As Linux 6.18 sends them.
+    let (start, third) = (7 * MIB + MIB / 2, 9 * MIB + MIB / 2 - PAGE);
+    let first = vec![start..start + MIB, start + MIB..third];
+    let replay = Replay::of([first, in_order(third, third + 3 * MIB, MIB)].concat(), GIB);
+    assert_eq!((replay.hits, replay.pieces), (4 * MIB - PAGE, 5));
+}
+
+#[test]
+fn a_slow_program_does_not_get_the_rest_of_a_chunk() {
+    let mut pattern = Pattern::default();
+    for read in mapped_forwards(40 * MIB, 40 * MIB) {
+        pattern.note_pause(PACE_TIME);
+        assert_eq!(pattern.read(&read, GIB), []);
+    }
 }
 
 #[test]
@@ -158,7 +190,7 @@ fn the_gap_before_an_earlier_tensor_is_fetched_completely() {
     let mut reads = [earlier, mapped_forwards(4 * MIB, 14 * MIB)].concat();
     reads.push(reads[reads.len() - 1].end..gap_end);
     let replay = Replay::of(reads, GIB);
-    assert_eq!((replay.hits, replay.twice), (9 * MIB + 64 * KIB, 0));
+    assert_eq!((replay.hits, replay.twice), (20 * MIB + 64 * KIB, 0));
 }
 
 #[test]
