@@ -117,6 +117,8 @@ pub struct Namespace {
     pub(crate) pause_ended: Notify,
     /// Held during a step of a walk.
     pub(crate) walking: tokio::sync::Mutex<()>,
+    /// Until then, changes wait for a step of a walk that keeps conflicting with them.
+    pub(crate) walk_goes_first: Mutex<Option<Instant>>,
     /// Wakes the garbage collector.
     pub(crate) garbage: Notify,
     /// Versions of the store that clients read for backups.
@@ -161,6 +163,7 @@ impl Namespace {
             tasks: Default::default(),
             pause_ended: Notify::new(),
             walking: Default::default(),
+            walk_goes_first: Default::default(),
             garbage: Notify::new(),
             versions: Arc::new(Versions::new(env)),
             ids: Arc::new(InodeIds::new(env, kv, cluster.clone())),

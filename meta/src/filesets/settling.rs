@@ -4,7 +4,10 @@
 //! No guarantee depends on the pause. It only keeps writers from adding entries to `WORK` faster
 //! than they are removed.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
 
 use common::env::Instant;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -40,6 +43,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How often a writer looks whether a pause of another server has ended.
 const PAUSE_POLL: Duration = Duration::from_millis(50);
+
+/// After every so many attempts of one step of a walk, which take about a second, changes wait for
+/// this long. That is enough for two more attempts.
+const WALK_GOES_FIRST: (u32, Duration) = (20, Duration::from_millis(250));
 
 /// The files that one transaction freezes, and how many of these run at the same time.
 const FROZEN_AT_ONCE: (usize, usize) = (64, 4);
@@ -163,10 +170,19 @@ impl Namespace {
         let limit = deadline.saturating_duration_since(self.env.now());
         let walking = self.env.timeout(limit, self.walking.lock()).await;
         let _walking = walking.map_err(|_| WALKING)?;
-        self.run_own(deadline, move |txn, ctx| {
+        let (attempts, (most, pause)) = (AtomicU32::new(1), WALK_GOES_FIRST);
+        let step = self.run_own(deadline, |txn, ctx| {
+            if attempts
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(most)
+            {
+                *self.walk_goes_first.lock() = Some(self.env.now() + pause);
+            }
             Box::pin(membership::walk(txn, ctx, id))
-        })
-        .await
+        });
+        let result = step.await;
+        *self.walk_goes_first.lock() = None;
+        result
     }
 
     pub(crate) async fn finish_walk(

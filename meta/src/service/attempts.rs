@@ -166,6 +166,10 @@ impl Namespace {
         asking: &mut Option<Asking>,
     ) -> Result<Ran<()>, MetaError> {
         let plan = call.plan();
+        let waits_until = *self.walk_goes_first.lock();
+        if let Some(until) = waits_until.filter(|_| !plan.is_read) {
+            Box::pin(self.env.sleep_until(until.min(deadline))).await;
+        }
         let fresh = if plan.makes_inode {
             self.fresh_inode(asking, deadline).await?
         } else {

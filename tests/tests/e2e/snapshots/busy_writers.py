@@ -4,7 +4,7 @@ import os
 import tempfile
 from functools import partial
 
-from common import ONE, TWO, beside, penstock
+from common import ONE, TWO, beside, penstock, stop
 
 
 def log(top, is_removed):
@@ -36,8 +36,20 @@ def take():
         penstock("snapshot", "create", ONE, number)
 
 
+def take_first():
+    for _ in range(100):
+        reopen(ONE / "../new")
+    penstock("snapshot", "create", ONE / "../new", "first")
+
+
 (ONE / "frozen").write_text("line")
 penstock("snapshot", "create", ONE, "first")
 others = [partial(work, top) for top in (ONE, TWO) for work in (file, directory, reopen)]
 others += [log(top, it % 2) for top in (ONE, TWO) for it in range(6)]
 beside(take, *others)
+
+# The first snapshot has to add the file to its first fileset (protocol VO3).
+stop.clear()
+(ONE / "../new").mkdir()
+(ONE / "../new/frozen").write_text("line")
+beside(take_first, *(partial(reopen, top / "../new") for top in (ONE, TWO)))
