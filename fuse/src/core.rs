@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use client::{Client, Reply, Since};
 use common::{env::Env, shutdown::ShutdownSignal};
-use files::{Cache, FileSystem, Freshness, HandleId, ListContent, Listing, OnConflict, Pieces};
+use files::{Cache, FileSystem, Freshness, HandleId, ListContent, Listing, OnConflict, ReadParts};
 use handover::Word as _;
 use ring_server::{LeftRings, RingServer, Users};
 use types::{
@@ -350,7 +350,7 @@ impl Core {
         offset: u64,
         length: u32,
         flags: i32,
-    ) -> Result<Option<Pieces>, Status> {
+    ) -> Result<Option<ReadParts>, Status> {
         self.cache.reads(handle, inode);
         if flags & libc::O_DIRECT != 0 {
             // The program reads what is on the chains, not what is in a cache.
@@ -364,7 +364,7 @@ impl Core {
             Freshness::Cached
         };
         self.files
-            .read_pieces(handle, offset, length, freshness)
+            .read_parts(handle, offset, length, freshness)
             .await
     }
 

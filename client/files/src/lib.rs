@@ -122,7 +122,8 @@ pub use self::{
         Landed, Read, ReadInto,
         batch::{BatchRead, BatchResult, ReadBatch},
     },
-    read::{Freshness, pieces::Pieces},
+    read::Freshness,
+    tables::read_ahead::ReadParts,
 };
 
 /// The default number of operations of one user that run at the same time. It applies separately to

@@ -3,7 +3,6 @@
 //! **Bytes that no chunk holds read as zeros only if they can be a hole** (protocol DU10).
 //! Otherwise they are lost, and the read fails.
 
-pub(crate) mod pieces;
 pub(crate) mod prefetch;
 pub(crate) mod usage;
 
@@ -13,7 +12,6 @@ use client::Found;
 use futures::future::BoxFuture;
 use types::status::{Status, StatusCode};
 
-use self::pieces::Pieces;
 use crate::{
     cache::inode::ContentStamp,
     context::Context,
@@ -21,6 +19,7 @@ use crate::{
     tables::{
         handles::{FileHandle, HandleId},
         open_file::OpenFile,
+        read_ahead::ReadParts,
     },
     write::Writes,
 };
@@ -30,14 +29,14 @@ const READS_MAX: usize = 64;
 
 /// What one attempt has read.
 struct Attempt {
-    buf: Option<Pieces>,
+    buf: Option<ReadParts>,
     found: Found,
     /// Bytes are missing, and this client knows no reason for it.
     is_suspect: bool,
 }
 
 impl Attempt {
-    fn complete(buf: Option<Pieces>) -> Self {
+    fn complete(buf: Option<ReadParts>) -> Self {
         Self {
             buf,
             found: Found::All,
@@ -102,7 +101,7 @@ impl Reads {
         offset: u64,
         length: u32,
         freshness: Freshness,
-    ) -> BoxFuture<'_, Result<(Option<Pieces>, Found), Status>> {
+    ) -> BoxFuture<'_, Result<(Option<ReadParts>, Found), Status>> {
         Box::pin(async move {
             let handle = self.ctx.handles.file(handle)?;
             let file = &handle.file;
@@ -260,7 +259,7 @@ impl Reads {
         offset: u64,
         length: usize,
         freshness: Freshness,
-    ) -> Result<(Pieces, Found), Status> {
+    ) -> Result<(ReadParts, Found), Status> {
         let file = &handle.file;
         if freshness == Freshness::Cached {
             let (ctx, start) = (&self.ctx, bytes_between(0, offset));

@@ -90,12 +90,12 @@ impl Reply {
 
     /// What was read: the content of a file, the target of a link, or an extended attribute.
     pub fn data(self, data: &[u8]) {
-        self.pieces(&[data]);
+        self.parts(&[data]);
     }
 
     /// The same as `data`, from several buffers.
-    pub fn pieces(mut self, pieces: &[&[u8]]) {
-        self.send(0, pieces);
+    pub fn parts(mut self, parts: &[&[u8]]) {
+        self.send(0, parts);
     }
 
     /// How many bytes were written.

@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc};
 
 use client::{FilesetRequest, Requester};
-use files::{Access, FileSystem, HandleId, Needs, Pieces, Route};
+use files::{Access, FileSystem, HandleId, Needs, ReadParts, Route};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::{InodeId, LockOwner};
@@ -64,7 +64,7 @@ impl Adapter {
                     Ok(read) => read,
                     Err(errno) => return reply.error(errno),
                 };
-            reply.pieces(&buf.as_ref().map(Pieces::slices).unwrap_or_default());
+            reply.parts(&buf.as_ref().map(ReadParts::slices).unwrap_or_default());
             drop((buf, memory));
             if let Some(shortening) = shortening {
                 shortening.until_processed().await;

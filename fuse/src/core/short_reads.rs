@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use files::Pieces;
+use files::ReadParts;
 use types::{
     id::InodeId,
     status::{Status, StatusCode},
@@ -40,7 +40,7 @@ impl Core {
         size: u32,
         flags: i32,
         thread: u32,
-    ) -> Result<(Option<Pieces>, Option<Shortening<'_>>), i32> {
+    ) -> Result<(Option<ReadParts>, Option<Shortening<'_>>), i32> {
         let (range, received) = (offset..offset.saturating_add(size.into()), self.env().now());
         // Such a write can wait for the chains as long as any operation. No other one begins while
         // this read has the pages.
@@ -56,7 +56,7 @@ impl Core {
         for attempt in 0..ATTEMPTS_MAX {
             let buf = self.read(file, offset, size, flags).await;
             let buf = buf.map_err(|status| errno::of("read", &status))?;
-            let content = buf.as_ref().map(Pieces::slices).unwrap_or_default();
+            let content = buf.as_ref().map(ReadParts::slices).unwrap_or_default();
             let mut read = ShortRead {
                 range: range.clone(),
                 end: offset.saturating_add((content[0].len() + content[1].len()) as u64),

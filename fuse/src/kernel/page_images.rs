@@ -202,7 +202,7 @@ impl PageImages {
         }
         let content = match content {
             [whole] | [whole, []] => Cow::Borrowed(*whole),
-            pieces => Cow::Owned(pieces.concat()),
+            parts => Cow::Owned(parts.concat()),
         };
         images.last_read += 1;
         let number = images.last_read;

@@ -7,7 +7,7 @@ use client::Found;
 use common::buf::{ProgramBuf, RegisteredBuf};
 use types::status::Status;
 
-use crate::{FileSystem, Pieces, read::Freshness, tables::handles::HandleId};
+use crate::{FileSystem, ReadParts, read::Freshness, tables::handles::HandleId};
 
 /// Where the bytes of a read go. A number stands for a buffer with `Freshness::Current`.
 #[derive(Debug)]
@@ -87,13 +87,13 @@ impl FileSystem {
     ///
     /// # Errors
     /// Those of `read`.
-    pub async fn read_pieces(
+    pub async fn read_parts(
         &self,
         handle: HandleId,
         offset: u64,
         length: u32,
         freshness: Freshness,
-    ) -> Result<Option<Pieces>, Status> {
+    ) -> Result<Option<ReadParts>, Status> {
         let read = self
             .parts
             .reads

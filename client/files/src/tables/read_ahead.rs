@@ -38,6 +38,7 @@
 
 mod fetched;
 mod pattern;
+mod read_parts;
 
 use std::{
     collections::BTreeMap,
@@ -53,6 +54,7 @@ use client::{Found, Requester};
 use common::{buf::RegisteredBuf, config::memory::scaled, env::Instant, sync::Mutex};
 use types::{id::InodeId, status::Status};
 
+pub use self::read_parts::ReadParts;
 use self::{
     fetched::{AGE_MAX, Fetched, Memory, Taken},
     pattern::{PIECE_BYTES, Pattern},
@@ -62,7 +64,6 @@ use crate::{
     Client,
     cache::inode::{ContentVersion, InodeState},
     metrics, operation,
-    read::pieces::Pieces,
 };
 
 /// The default limit for the fetched data of all files.
@@ -327,7 +328,7 @@ impl ReadAhead {
         file: &Arc<OpenFile>,
         range: &Range<u64>,
         may_fetch: bool,
-    ) -> Result<Option<Pieces>, Status> {
+    ) -> Result<Option<ReadParts>, Status> {
         let env = &self.client.env;
         // The kernel reads such a file with one request.
         if file.length() <= PIECE_BYTES || self.table.memory_max.load(Ordering::Relaxed) == 0 {
@@ -356,7 +357,7 @@ impl ReadAhead {
                     let length = parts.iter().map(|part| part.buf.len()).sum();
                     metrics::used_fetched(length);
                     let parts = parts.into_iter().map(|part| part.buf).collect();
-                    return Ok(Some(Pieces::of(
+                    return Ok(Some(ReadParts::of(
                         parts,
                         length,
                         self.client.endpoint.buffers(),

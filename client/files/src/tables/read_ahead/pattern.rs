@@ -289,7 +289,7 @@ impl Pattern {
 
     /// Fetches a read itself if it lies in two chunks, with the rest of the second one if the
     /// program will probably need that soon. Otherwise each of the kernel's longest requests would
-    /// cause two requests to storage nodes. Before the read, its run was fetched up to `fetched_to`.
+    /// cause two requests to storage nodes. Its run was fetched up to `fetched_to` before.
     fn by_chunks(
         &self,
         read: &Range<u64>,

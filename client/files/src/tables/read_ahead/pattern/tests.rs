@@ -22,8 +22,7 @@ struct Replay {
     read: u64,
     hits: u64,
     fetched: u64,
-    /// The number of fetches.
-    pieces: u64,
+    fetches: u64,
     /// Fetched although a program has read it already, or the other way round.
     twice: u64,
 }
@@ -42,7 +41,7 @@ impl Replay {
             if pages(&piece).any(|page| self.ready.contains(&page)) {
                 continue;
             }
-            self.pieces += 1;
+            self.fetches += 1;
             self.fetched += piece.end - piece.start;
             for page in pages(&piece) {
                 if self.cached.contains(&page) || !self.ready.insert(page) {
@@ -154,7 +153,7 @@ fn small_tensors_are_fetched_in_whole_chunks_and_nothing_behind_them() {
     let reads = starts.map(|start| mapped_forwards(start, 4 * MIB));
     let replay = Replay::of(reads.concat(), GIB);
     assert_eq!((replay.hits, replay.twice), (5 * 5 * MIB, 0));
-    assert_eq!((replay.pieces, replay.fetched), (5 * 6, 5 * 11 * MIB / 2));
+    assert_eq!((replay.fetches, replay.fetched), (5 * 6, 5 * 11 * MIB / 2));
 }
 
 #[test]
@@ -171,7 +170,7 @@ fn whole_chunks_are_fetched_from_the_second_request_of_a_page_fault() {
     let (start, third) = (7 * MIB + MIB / 2, 9 * MIB + MIB / 2 - PAGE);
     let first = vec![start..start + MIB, start + MIB..third];
     let replay = Replay::of([first, in_order(third, third + 3 * MIB, MIB)].concat(), GIB);
-    assert_eq!((replay.hits, replay.pieces), (4 * MIB - PAGE, 5));
+    assert_eq!((replay.hits, replay.fetches), (4 * MIB - PAGE, 5));
 }
 
 #[test]

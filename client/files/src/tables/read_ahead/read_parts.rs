@@ -5,17 +5,17 @@ use std::iter;
 use common::buf::{BufPool, RegisteredBuf};
 
 /// Bytes in one buffer or in two. Whole chunks are read ahead, but the kernel's requests begin
-/// anywhere, and it accepts an answer in pieces.
+/// anywhere, and it accepts an answer in parts.
 #[derive(Debug)]
-pub struct Pieces(RegisteredBuf, Option<RegisteredBuf>);
+pub struct ReadParts(RegisteredBuf, Option<RegisteredBuf>);
 
-impl From<RegisteredBuf> for Pieces {
+impl From<RegisteredBuf> for ReadParts {
     fn from(buf: RegisteredBuf) -> Self {
         Self(buf, None)
     }
 }
 
-impl Pieces {
+impl ReadParts {
     /// Copies only if there are more than two `parts`, which have `length` bytes together.
     pub(crate) fn of(parts: Vec<RegisteredBuf>, length: usize, pool: &BufPool) -> Self {
         match <[_; 2]>::try_from(parts) {
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_can_be_cut_anywhere() {
+    fn parts_can_be_cut_anywhere() {
         let (pool, all) = (BufPool::new(0), b"abcdef");
         for (part_length, length) in (1..=6).flat_map(|it| iter::repeat(it).zip(0..8)) {
             let part = |bytes: &[u8]| {
@@ -65,8 +65,8 @@ mod tests {
                 buf.copy_from_slice(bytes);
                 buf
             };
-            let pieces = Pieces::of(all.chunks(part_length).map(part).collect(), 6, &pool);
-            let (cut, expected) = (pieces.within(length), &all[..length.min(6)]);
+            let read = ReadParts::of(all.chunks(part_length).map(part).collect(), 6, &pool);
+            let (cut, expected) = (read.within(length), &all[..length.min(6)]);
             assert_eq!(cut.is_none(), length == 0);
             if let Some(cut) = cut {
                 assert_eq!(cut.slices().concat(), expected);
