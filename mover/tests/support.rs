@@ -228,13 +228,17 @@ impl World {
             .unwrap();
         self.movers.lock().insert(node, mover);
         wait::until("the mover to be known", LIMIT, || {
+            // The map shows a killed mover as alive for some seconds, even at the same address.
+            // Then it fails, and only then can the new one take its place.
+            let logged = fs::read_to_string(&log).unwrap();
+            if !logged.contains(r#": ready part="mgmtd""#) {
+                return Err(logged);
+            }
             let nodes = self.json(&["admin", "node", "list"]);
             let nodes = nodes.as_array().unwrap();
             let found = nodes
                 .iter()
                 .find(|found| found["id"] == node && found["status"] == "alive");
-            // The map shows a killed mover as alive for some seconds, at its old address.
-            let logged = fs::read_to_string(&log).unwrap();
             let found =
                 found.filter(|found| logged.contains(found["addresses"][0].as_str().unwrap()));
             found.map(drop).ok_or_else(|| format!("{nodes:?}"))
