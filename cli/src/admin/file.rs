@@ -109,10 +109,10 @@ Examples:
     /// Set the layout of new files in a directory. New subdirectories inherit it.
     SetLayout(SetLayoutArgs),
 
-    /// Remove a directory and everything in it in one step. This cannot be undone.
+    /// Remove a directory and everything in it in one step.
     #[command(after_help = "\
-WARNING: this CANNOT BE UNDONE. The whole tree disappears immediately, however large it is.
-Permissions inside the tree are not checked.
+WARNING: without a trash or a snapshot, this CANNOT BE UNDONE. The whole tree disappears immediately,
+however large it is. Permissions inside the tree are not checked.
 
 Its space becomes free in the background. Programs that have files of the tree open for writing can
 use them until they close them.

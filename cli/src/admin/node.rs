@@ -1,18 +1,16 @@
 //! `penstock admin node`: lists the registered processes and their disks, and says what is to
 //! happen to them.
 
-use anyhow::bail;
+use anyhow::anyhow;
 use clap::Subcommand;
 use serde::Serialize;
 use types::{
     access::paths,
-    chain::Chain,
-    id::{DiskIndex, NodeId, TargetId},
+    id::{DiskIndex, NodeId},
     job::{Goal, JobChange, Scope},
     node::{NodeKind, NodeStatus},
-    routing::RoutingInfo,
     rpc::mgmtd::GetSpace,
-    target::PublicState,
+    stopping::check_stop,
 };
 
 use super::{job, word};
@@ -70,7 +68,8 @@ Example:
     },
     /// Say whether all files stay available if these nodes are stopped now. Exits with 1 if not.
     #[command(after_help = "\
-Only the chains of these nodes count, so a broken disk elsewhere blocks nothing.
+Only the chains of these nodes count, so a broken disk elsewhere blocks nothing. The answer reserves
+nothing: if several machines ask at the same time, use `penstock admin node maintenance` instead.
 
 Example:
   until penstock admin node ok-to-stop 3 --complete; do sleep 1; done; ssh host3 reboot")]
@@ -85,7 +84,9 @@ Example:
     },
     /// Announce that a storage node will be away, so that its replicas are not made elsewhere.
     #[command(after_help = "\
-The command is refused if `penstock admin node ok-to-stop` says no. Stop the node afterwards.
+The command is refused unless all files stay available without this node and all others that are in
+maintenance. So it is safe to run it on many machines at once. Stop the node afterwards, and end the
+maintenance when it is back.
 
 Examples:
   penstock admin node maintenance 3 --for 2h
@@ -127,7 +128,8 @@ pub(super) async fn run(cluster: &Cluster, verb: &NodeVerb, json: bool) -> anyho
             complete,
         } => {
             let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-            let answer = check_stop(&cluster.routing().await?, &nodes, complete)?;
+            let answer = check_stop(&cluster.routing().await?, &nodes, complete);
+            let answer = format!("yes: {}", answer.map_err(|why| anyhow!("no: {why}"))?);
             if json {
                 return out::json(&answer);
             }
@@ -164,7 +166,6 @@ async fn maintain(
 ) -> anyhow::Result<()> {
     let done = match seconds {
         Some(seconds) => {
-            check_stop(&cluster.routing().await?, &[node], false)?;
             format!(
                 "node {node} may be stopped now. Its replicas are not made elsewhere for {}",
                 out::duration(seconds)
@@ -174,109 +175,6 @@ async fn maintain(
     };
     let seconds = seconds.unwrap_or(0);
     job::change(cluster, JobChange::Maintain { node, seconds }, &done, json).await
-}
-
-/// Says what remains if these nodes stop (protocol OP19).
-///
-/// # Errors
-/// If something that works now would not work then.
-fn check_stop(routing: &RoutingInfo, nodes: &[NodeId], needs_all: bool) -> anyhow::Result<String> {
-    if let Some(unknown) = nodes.iter().find(|node| !routing.nodes.contains_key(node)) {
-        bail!("there is no node {unknown}; `penstock admin node list` shows all");
-    }
-    let of_kind = |kind| routing.nodes.values().filter(move |node| node.kind == kind);
-    let stops = |kind| of_kind(kind).any(|node| nodes.contains(&node.id));
-    let left = |kind| {
-        of_kind(kind)
-            .filter(|node| node.status == NodeStatus::Alive && !nodes.contains(&node.id))
-            .count()
-    };
-    if stops(NodeKind::Mgmtd) && 2 * left(NodeKind::Mgmtd) <= of_kind(NodeKind::Mgmtd).count() {
-        bail!("no: the managers would have no majority, and the whole cluster would stop");
-    }
-    if stops(NodeKind::Meta) && left(NodeKind::Meta) == 0 {
-        bail!("no: no metadata server would be left, and programs would wait until one is back");
-    }
-    let is_stopped = |target| {
-        routing
-            .node_of(target)
-            .is_some_and(|node| nodes.contains(&node.id))
-    };
-    let own = || {
-        routing.chains.values().filter(|chain| {
-            chain.group().is_none() && chain.targets.iter().any(|it| is_stopped(it.id))
-        })
-    };
-    let remaining = |chain: &Chain| chain.serving().filter(|id| !is_stopped(*id)).count();
-    let named = |is_meant: &dyn Fn(&Chain) -> bool| {
-        let ids: Vec<String> = own()
-            .filter(|chain| is_meant(chain))
-            .map(|chain| chain.id.to_string())
-            .collect();
-        Some(ids.join(", ")).filter(|_| !ids.is_empty())
-    };
-    if let Some(chains) = named(&|chain| remaining(chain) == 0) {
-        bail!("no: these chains would have no serving target: {chains}");
-    }
-    let lacks = |chain: &Chain| {
-        chain
-            .targets
-            .iter()
-            .any(|it| it.state != PublicState::Serving && !is_stopped(it.id))
-    };
-    if let Some(chains) = named(&lacks).filter(|_| needs_all) {
-        bail!("no: another target of these chains does not serve: {chains}");
-    }
-    let chains = own()
-        .map(remaining)
-        .min()
-        .map(|fewest| format!("each of their chains keeps at least {fewest} serving targets"));
-    let groups = check_groups(routing, &is_stopped, needs_all)?
-        .map(|fewest| format!("each of their groups can then lose {fewest} more members"));
-    Ok(
-        match Vec::from_iter(chains.into_iter().chain(groups))
-            .join(", and ")
-            .as_str()
-        {
-            "" => "yes: no chain has a target there".to_owned(),
-            reasons => format!("yes: {reasons}"),
-        },
-    )
-}
-
-/// How many more members the weakest group can lose without these targets (protocol EC10). `None`
-/// if no group has one of them.
-///
-/// # Errors
-/// If a group would be unavailable, or with `needs_all` if it lacks another member.
-pub(super) fn check_groups(
-    routing: &RoutingInfo,
-    is_stopped: &dyn Fn(TargetId) -> bool,
-    needs_all: bool,
-) -> anyhow::Result<Option<usize>> {
-    let mut fewest = None::<usize>;
-    for group in routing.groups() {
-        let (name, targets) = (group.first, || {
-            group.members(routing).flat_map(|chain| &chain.targets)
-        });
-        if !targets().any(|it| is_stopped(it.id)) {
-            continue;
-        }
-        let left = group
-            .members(routing)
-            .filter(|chain| chain.serving().any(|id| !is_stopped(id)));
-        let Some(spare) = left.count().checked_sub(group.code.data.into()) else {
-            bail!(
-                "no: group {name} would have fewer than {} serving members",
-                group.code.data
-            );
-        };
-        if needs_all && targets().any(|it| it.state != PublicState::Serving && !is_stopped(it.id)) {
-            bail!("no: another member of group {name} does not serve");
-        }
-        fewest = Some(fewest.map_or(spare, |it| it.min(spare)));
-    }
-    Ok(fewest)
 }
 
 /// One disk. The JSON form is a stable interface.

@@ -230,10 +230,7 @@ fn check_chains(routing: &RoutingInfo, node: NodeId) -> Result<(), String> {
         }
     }
     let is_own = |target| routing.node_of(target).is_some_and(|it| it.id == node);
-    let checked = super::node::check_groups(routing, &is_own, true);
-    checked
-        .map(drop)
-        .map_err(|error| error.to_string().replace("no: ", ""))
+    types::stopping::check_groups(routing, &is_own, true).map(drop)
 }
 
 async fn finish(cluster: &Cluster, json: bool) -> anyhow::Result<()> {

@@ -9,5 +9,6 @@ pub mod node;
 pub mod routing;
 pub mod routing_delta;
 pub mod setting;
+pub mod stopping;
 pub mod stored_namespace;
 pub mod target;

@@ -30,8 +30,8 @@ mod key;
 
 pub use self::{
     cluster::{
-        chain, claim, code, job, layout, node, routing, routing_delta, setting, stored_namespace,
-        target,
+        chain, claim, code, job, layout, node, routing, routing_delta, setting, stopping,
+        stored_namespace, target,
     },
     encoding::{codec, extension, rare},
     namespace::{

@@ -12,7 +12,7 @@ use common::env::Instant;
 use openraft::{
     BasicNode, ChangeMembers, RaftMetrics,
     async_runtime::WatchReceiver as _,
-    errors::{ClientWriteError, RaftError},
+    errors::{ChangeMembershipError, ClientWriteError, RaftError},
     raft::ClientWriteResponse,
 };
 use types::{
@@ -218,11 +218,13 @@ pub(super) fn refusal(error: ClientWriteError<TypeConfig>) -> Status {
         | ClientWriteError::LogEntryDiscarded(forward) => {
             not_leader(forward.leader_node.map(|node| node.addr))
         }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
+            let message = "another change of the manager group is in progress; try again later";
+            Status::new(StatusCode::Conflict, message)
+        }
         error => Status::new(
             StatusCode::Conflict,
-            format!(
-                "the manager group cannot be changed now: {error}; try again when no other change is in progress"
-            ),
+            format!("the manager group cannot be changed now: {error}"),
         ),
     }
 }

@@ -7,6 +7,7 @@ use types::{
     job::{Goal, Job, JobChange, JobState, Scope},
     node::{NodeKind, NodeStatus},
     rpc::mgmtd::StepDown,
+    stopping::check_stop,
 };
 
 use super::{
@@ -180,14 +181,10 @@ pub(crate) fn change(cluster: &mut Cluster, change: JobChange) -> Result<(Change
         JobChange::Undrain(scope) => undrain(cluster, scope)?,
         JobChange::Maintain { node, seconds } => {
             check_storage(cluster, node)?;
-            let after = cluster.routing.version;
             match seconds {
-                0 => cluster.jobs.maintenance.remove(&node),
-                _ => cluster
-                    .jobs
-                    .maintenance
-                    .insert(node, Maintenance { after, seconds }),
-            };
+                0 => drop(cluster.jobs.maintenance.remove(&node)),
+                _ => begin_maintenance(cluster, node, seconds)?,
+            }
         }
     }
     if cluster.jobs == before {
@@ -195,6 +192,26 @@ pub(crate) fn change(cluster: &mut Cluster, change: JobChange) -> Result<(Change
     } else {
         Ok((Change::Made, Acted::Changed))
     }
+}
+
+/// The nodes that are in maintenance may stop at any moment, so they count as stopped
+/// (protocol OP19).
+fn begin_maintenance(cluster: &mut Cluster, node: NodeId, seconds: u64) -> Result<(), Outcome> {
+    let periods = &mut cluster.jobs.maintenance;
+    let mut nodes: Vec<NodeId> = periods.keys().copied().filter(|it| *it != node).collect();
+    let others = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
+    nodes.push(node);
+    check_stop(&cluster.routing, &nodes, false).map_err(|why| {
+        conflict(match others.join(", ").as_str() {
+            "" => format!("node {node} cannot be stopped now: {why}"),
+            others => format!(
+                "node {node} cannot be stopped together with the nodes in maintenance ({others}): {why}; when one is back, run `penstock admin node maintenance NODE --off`"
+            ),
+        })
+    })?;
+    let after = cluster.routing.version;
+    periods.insert(node, Maintenance { after, seconds });
+    Ok(())
 }
 
 fn active(cluster: &mut Cluster, id: JobId) -> Result<&mut Job, Outcome> {

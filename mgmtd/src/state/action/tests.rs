@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use common::env::Env;
 use types::{
     id::{ClientId, DiskId, DiskIndex, RequestId},
+    job::JobChange,
     node::NodeStatus,
     routing::RoutingInfo,
     target::LocalState,
@@ -511,6 +512,24 @@ fn a_target_that_was_never_open_cannot_be_forced() {
     fixture.open(vec![TargetId(2)], 1);
     let refused = fixture.force(2, LossPolicy::Refuse).unwrap_err();
     assert!(refused.contains("may be everything"), "{refused}");
+}
+
+/// Checks protocol OP19.
+#[test]
+fn the_nodes_in_maintenance_never_have_all_serving_targets_of_a_chain() {
+    let mut fixture = Fixture::new(3);
+    let mut maintain = |node, seconds| {
+        let node = NodeId(node);
+        fixture.act(Action::ChangeJobs(JobChange::Maintain { node, seconds }))
+    };
+    // Node 4 has no target, and the second call for node 2 extends its time.
+    for node in [1, 2, 4, 2] {
+        maintain(node, 60).unwrap();
+    }
+    let refusal = maintain(3, 60).unwrap_err();
+    assert!(refusal.contains("in maintenance (1, 2, 4)"), "{refusal}");
+    maintain(1, 0).unwrap();
+    maintain(3, 60).unwrap();
 }
 
 #[test]
