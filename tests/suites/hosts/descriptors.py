@@ -4,11 +4,12 @@ import os
 import signal
 import socket
 import struct
+import subprocess
 from contextlib import contextmanager, suppress
 
 from aging import Measured
-from machine import Mount
-from suite import penstock, until
+from machine import Mount, as_user
+from suite import FACTOR, PYTHON, penstock, until
 
 HELLO, MAKE_RING = (struct.pack("<II48xQ", *it) for it in [(1, 1, 1), (6, 8, 2)])
 
@@ -55,14 +56,23 @@ def stopped(mount, then):
     mount.holder.send_signal(signal.SIGCONT)
 
 
+def begin_foreign_program(mount):
+    """User 1000 loads a model with a reader that was compiled for 3FS."""
+    settings = f"HF3FS_LIB_DIR={os.getcwd()}/tools/lib", "FASTSAFETENSORS_BACKEND=cpp"
+    return subprocess.Popen([*as_user(1000), "env", *settings, PYTHON, "-B", "tools/foreign/load.py", mount.point])
+
+
 def blocking_descriptors():
     with Measured("--storage", "1"), socket.create_server(("127.0.0.1", 0), backlog=1024) as sink:
         sink.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         mount = Mount(before=["tools/refuse", "SO_PASSRIGHTS"])
         address, device = os.readlink(mount.point / "3fs-virt/socket"), f"0:{os.minor(mount.point.stat().st_dev)}"
         mount.check_ring()
+        mount.point.chmod(0o777)
         usual = mount.count("fd")
         for then in signal.SIGCONT, signal.SIGKILL, signal.SIGCONT:
+            foreign = begin_foreign_program(mount)
+            until("the model", (mount.point / "model.safetensors").exists, pause=0.02)
             # More of each kind than the mount has threads.
             rings = [[open_ring(address) for _ in range(4)] for _ in range(3)]
             with stopped(mount, then):
@@ -80,6 +90,7 @@ def blocking_descriptors():
                 send_lingering(sink, connect(f"\0penstock-unmount-{device}", socket.SOCK_STREAM))
                 send_lingering(sink, connect(f"\0penstock-mount-{device}-0"))
             mount.check_ring()
+            assert foreign.wait(60 * FACTOR) == 0
         del rings
         threads = f"/proc/{mount.holder.pid}/task"
         assert "close\n" in [open(f"{threads}/{it}/comm").read() for it in os.listdir(threads)], "no descriptor has blocked"

@@ -2,12 +2,14 @@
 
 import json
 import os
+import re
+import shutil
 import subprocess
 from pathlib import Path
 
 from aging import Measured
 from machine import Mount, as_user, attempt
-from suite import PROGRAM, TARGET, TOP, put, run, script, status, until
+from suite import PROGRAM, PYTHON, TARGET, TOP, put, run, script, status, until
 
 HERE, TOOLS = Path(__file__).parent, TARGET / "suites/hosts"
 LARGE = ["env", "LD_PRELOAD=tools/processors.so"]
@@ -19,6 +21,10 @@ def build_tools():
     run("gcc", HERE / "refuse.c", "-o", TOOLS / "refuse")
     run("gcc", "-shared", "-fPIC", HERE / "processors.c", "-o", TOOLS / "processors.so")
     run("gcc", TOP / "tests/suites/capi/example.c", f"-I{TOOLS}/include", f"-L{TOOLS}/lib", "-lpenstock", "-Wl,-rpath,$ORIGIN/lib", "-o", TOOLS / "example")
+    # A reader that was compiled for 3FS, where all users can reach it.
+    environment = Path(run("env", f"PYTHON={PYTHON}", TOP / "scripts/environment", "capi").strip())
+    shutil.copytree(next(environment.glob("lib/*/site-packages")), TOOLS / "foreign", dirs_exist_ok=True, ignore=shutil.ignore_patterns("pip*", "setuptools*"))
+    shutil.copy(TOP / "tests/suites/capi/safetensors.py", TOOLS / "foreign/load.py")
 
 
 def verdict(before, check):
@@ -93,4 +99,15 @@ def large_machine_with_little_memory():
         group.rmdir()
 
 
-ALL = [mounts_under_limits, disks_without_the_lock, large_machine_with_little_memory]
+def memory_option():
+    with Measured("--storage", "1"):
+        mount = Mount("--transport", "tcp", "-o", "memory=256M")
+        page = Path(f"/proc/{mount.serving()}/status")
+        memory = load(mount, 5, lambda: sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s*(\d+)", page.read_text()))) >> 10)
+        print(f"at most {memory} MiB")
+        # Stacks and the allocator need memory too. Without the option, it takes more than 500 MiB.
+        assert memory <= 256 + 64
+        mount.end()
+
+
+ALL = [mounts_under_limits, disks_without_the_lock, large_machine_with_little_memory, memory_option]

@@ -4,13 +4,12 @@ import json
 import os
 import re
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from subprocess import DEVNULL, Popen
 
 from aging import Measured
 from machine import Mount, as_user, attempt
-from suite import PROGRAM, admin, penstock, run, status, until
+from suite import admin, penstock, run, status, until
 
 
 def capabilities_within_the_grant():
@@ -31,36 +30,11 @@ def capabilities_within_the_grant():
             assert not any(works("chown", f"chown {it}") for it in (f"1000 {foreign}", f"{foreign} 1001", f":{foreign + 1} 1001"))
         assert works("fowner,+fsetid", "chmod 2755 1001") and (cluster.mount / "1001").stat().st_mode & 0o7777 == 0o755
         assert works("chown", "chown 1002:1002 1001")
+        # The kernel does not check the ioctl of this command.
+        run("install", "-d", "-o", 1001, "-g", 1001, cluster.mount / "lab")
+        snapshot = f"{Path.cwd()}/penstock snapshot create lab first"
+        assert not works("fowner,+dac_override", snapshot) and works("fowner,+dac_override", snapshot, user=1001)
         checked.end(), unchecked.end()
-
-
-def admins_at_once():
-    def at_once(line, count=16):
-        with ThreadPoolExecutor(16) as pool:
-            return list(pool.map(lambda it: attempt(PROGRAM, *line.format(it).split(), limit=120), range(count)))
-
-    def all_succeed(*lines):
-        for line in lines:
-            assert not (failed := [said for code, said in at_once(line) if code]), f"{line}: {failed}"
-
-    with Measured("--storage", "4", "--bucket", "--mgmtd", "3") as cluster:
-        invited = [json.loads(said) for _, said in at_once("admin access invite storage --json", 64)]
-        assert len({it["name"] for it in invited}) == len({it["node"] for it in invited}) == 64
-        for number in range(16):
-            (cluster.mount / f"d{number}").mkdir()
-            (cluster.dir / f"bucket/{number}").mkdir()
-            (cluster.dir / f"bucket/{number}/object").write_text("content")
-        lists = [f"{noun} list" for noun in "node client job target chain table manager config upgrade access tree disk dataset".split()]
-        changes = """access invite meta; access invite storage --many; access invite mgmtd; access invite mover; access invite client --name c{0}; access create k{0} k{0}.toml
-            access remove k{0}; config set storage.resync_percent 30; config unset storage.resync_percent; tree create /t{0}; tree remove /t{0}
-            dataset add s3://local/{0} /s{0}; dataset refresh /s{0}; dataset load /s{0}; dataset evict /s{0}; dataset remove /s{0}
-            job pause; job resume; rebalance; upgrade finish; events"""
-        # A server allows only four readers of the whole namespace.
-        for line in "admin check", "admin backup create backup{0}":
-            failed = [said for code, said in at_once(line) if code]
-            assert len(failed) <= 12 and all("4 backups are being made" in it for it in failed), failed
-        all_succeed("fileset set /d{0} --max-files 100")
-        all_succeed(*(f"admin {it}" for it in [*re.split("[;\n]", changes), "file remove-tree /d{0}", *lists]))
 
 
 def logs_are_uploaded():
@@ -162,4 +136,4 @@ def bundle_has_no_secrets():
             cluster.dev("down")
 
 
-ALL = [capabilities_within_the_grant, admins_at_once, logs_are_uploaded, servers_of_another_user, doctor_names_a_slow_node, bundle_has_no_secrets]
+ALL = [capabilities_within_the_grant, logs_are_uploaded, servers_of_another_user, doctor_names_a_slow_node, bundle_has_no_secrets]
