@@ -10,6 +10,7 @@ from aging import Measured
 from suite import IS_LONG, PROGRAM, TOP, isolate, penstock, run, status, until
 
 TRAFFIC_CLASS, ROCE_PORT, IPV4 = 104, (4791).to_bytes(2, "big"), socket.htons(0x0800)
+NOTE = "have used TCP in the last minutes"
 
 
 def transfer(kind, count, size="1m"):
@@ -29,8 +30,8 @@ def captured():
 def until_rdma(after):
     began = time.monotonic()
     until(f"RDMA after {after}", captured, 30, 3)
-    until("the end of the note", lambda: captured() and "but use TCP" not in status(), 30, 3)
     print(f"rdma: it is back {time.monotonic() - began:.0f} s after {after}")
+    until("the end of the note", lambda: captured() and NOTE not in status(), 60, 3)
 
 
 isolate()
@@ -55,7 +56,9 @@ with Measured("--storage", "1", "--transport", "auto") as cluster:
     penstock("umount", cluster.mount)
     run("prlimit", "--memlock=65536:", "setpriv", "--bounding-set=-ipc_lock", PROGRAM, "mount", cluster.mount, "--log-file", os.path.abspath("mount.log"))
     transfer("write", 1)
-    until("the note about TCP", lambda: "but use TCP: 10.0.0.1" in status(), pause=1)
+    # Another process of the host must not hide it.
+    penstock("admin", "net", "check", "10.0.0.2:7402")
+    until("the note about TCP", lambda: f"{NOTE}: 10.0.0.1" in status(), 10, 1)
     resource.prlimit(int(run("pgrep", "--newest", "-f", "mount --serve")), resource.RLIMIT_MEMLOCK, (-1, -1))
     until_rdma("a failed registration")
     penstock("umount", cluster.mount)

@@ -291,7 +291,7 @@ impl Judge<'_> {
         let hosts = std::collections::BTreeSet::from_iter(hosts);
         if !hosts.is_empty() {
             let text = format!(
-                "these hosts have an RDMA card, but use TCP: {}",
+                "these hosts have an RDMA card, but have used TCP in the last minutes: {}",
                 some_of(hosts.iter().map(ToString::to_string))
             );
             let remedy =

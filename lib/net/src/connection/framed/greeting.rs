@@ -269,11 +269,9 @@ pub(super) async fn greet_client(
     let greeted = answer_client(context, memories, begun, path, hello, answer).await?;
     if let (Some(rdma), Some(path), true) = (&context.rdma, path, hello.has_card)
         && (!offer::is_local(path) || rdma.is_used_within_host())
+        && greeted.memory.is_none()
     {
-        rdma.note_client(
-            path.peer,
-            greeted.memory.is_none().then(|| context.env.now()),
-        );
+        rdma.note_client_on_tcp(path.peer, context.env.now());
     }
     let depends = hello.rdma.is_some() || prefers_plain && greeted.memory.is_none();
     Ok(Greeted {

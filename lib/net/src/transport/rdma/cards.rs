@@ -241,16 +241,17 @@ impl Rdma {
         self.0.class.get_or_init(|| class);
     }
 
-    /// Notes that a client with a card has connected, and when, if it uses TCP.
-    pub(crate) fn note_client(&self, client: IpAddr, on_tcp_since: Option<Instant>) {
+    /// Notes that a client with a card has connected without it. A later connection with RDMA does
+    /// not undo this, because it can be that of another process on the host.
+    pub(crate) fn note_client_on_tcp(&self, client: IpAddr, now: Instant) {
         let mut on_tcp = self.0.on_tcp.lock();
         on_tcp.remove(&client);
         if self.has_cards() && on_tcp.len() < ON_TCP_MAX {
-            on_tcp.extend(on_tcp_since.map(|since| (client, since)));
+            on_tcp.insert(client, now);
         }
     }
 
-    /// The hosts that use TCP with this server, although both have a card.
+    /// The hosts that have lately used TCP with this server, although both have a card.
     pub fn clients_on_tcp(&self, now: Instant) -> Vec<IpAddr> {
         let mut on_tcp = self.0.on_tcp.lock();
         on_tcp.retain(|_, since| now < *since + ON_TCP_PERIOD);
