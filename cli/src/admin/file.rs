@@ -111,8 +111,9 @@ Examples:
 
     /// Remove a directory and everything in it in one step.
     #[command(after_help = "\
-WARNING: without a trash or a snapshot, this CANNOT BE UNDONE. The whole tree disappears immediately,
-however large it is. Permissions inside the tree are not checked.
+WARNING: this CANNOT BE UNDONE, unless a directory above the tree has a trash or a snapshot. The whole
+tree disappears immediately, however large it is, and so do the snapshots and trashes in it.
+Permissions inside the tree are not checked.
 
 Its space becomes free in the background. Programs that have files of the tree open for writing can
 use them until they close them.

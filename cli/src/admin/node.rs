@@ -69,7 +69,8 @@ Example:
     /// Say whether all files stay available if these nodes are stopped now. Exits with 1 if not.
     #[command(after_help = "\
 Only the chains of these nodes count, so a broken disk elsewhere blocks nothing. The answer reserves
-nothing: if several machines ask at the same time, use `penstock admin node maintenance` instead.
+nothing, and nodes in maintenance count as running until they stop. If several storage nodes ask at the
+same time, let all of them use `penstock admin node maintenance` instead.
 
 Example:
   until penstock admin node ok-to-stop 3 --complete; do sleep 1; done; ssh host3 reboot")]
@@ -86,7 +87,7 @@ Example:
     #[command(after_help = "\
 The command is refused unless all files stay available without this node and all others that are in
 maintenance. So it is safe to run it on many machines at once. Stop the node afterwards, and end the
-maintenance when it is back.
+maintenance when it is back. A maintenance that has begun can always be extended.
 
 Examples:
   penstock admin node maintenance 3 --for 2h
@@ -128,7 +129,7 @@ pub(super) async fn run(cluster: &Cluster, verb: &NodeVerb, json: bool) -> anyho
             complete,
         } => {
             let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-            let answer = check_stop(&cluster.routing().await?, &nodes, complete);
+            let answer = check_stop(&cluster.routing().await?, &nodes, &[], complete);
             let answer = format!("yes: {}", answer.map_err(|why| anyhow!("no: {why}"))?);
             if json {
                 return out::json(&answer);

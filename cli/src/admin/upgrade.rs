@@ -229,8 +229,7 @@ fn check_chains(routing: &RoutingInfo, node: NodeId) -> Result<(), String> {
             ));
         }
     }
-    let is_own = |target| routing.node_of(target).is_some_and(|it| it.id == node);
-    types::stopping::check_groups(routing, &is_own, true).map(drop)
+    types::stopping::check_groups(routing, &[node], &[], true).map(drop)
 }
 
 async fn finish(cluster: &Cluster, json: bool) -> anyhow::Result<()> {

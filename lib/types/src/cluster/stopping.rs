@@ -8,14 +8,15 @@ use super::{
 };
 use crate::id::{NodeId, TargetId};
 
-/// Says what remains if these nodes stop (protocol OP19). With `needs_all`, all other targets of
-/// their chains and groups have to serve.
+/// Says what remains if these nodes stop (protocol OP19). Only their chains and groups count. The
+/// nodes in `away` count as stopped there. With `needs_all`, all other targets have to serve.
 ///
 /// # Errors
 /// Names what would not work then.
 pub fn check_stop(
     routing: &RoutingInfo,
     nodes: &[NodeId],
+    away: &[NodeId],
     needs_all: bool,
 ) -> Result<String, String> {
     if let Some(unknown) = nodes.iter().find(|node| !routing.nodes.contains_key(node)) {
@@ -41,15 +42,13 @@ pub fn check_stop(
                 .to_owned(),
         );
     }
-    let is_stopped = |target| {
-        routing
-            .node_of(target)
-            .is_some_and(|node| nodes.contains(&node.id))
-    };
+    let is_own = |target| is_on(routing, target, nodes);
+    let is_stopped = |target| is_own(target) || is_on(routing, target, away);
     let own = || {
-        routing.chains.values().filter(|chain| {
-            chain.group().is_none() && chain.targets.iter().any(|it| is_stopped(it.id))
-        })
+        routing
+            .chains
+            .values()
+            .filter(|chain| chain.group().is_none() && chain.targets.iter().any(|it| is_own(it.id)))
     };
     let remaining = |chain: &Chain| chain.serving().filter(|id| !is_stopped(*id)).count();
     let named = |is_meant: &dyn Fn(&Chain) -> bool| {
@@ -79,7 +78,7 @@ pub fn check_stop(
         .map(remaining)
         .min()
         .map(|fewest| format!("each of their chains keeps at least {fewest} serving targets"));
-    let groups = check_groups(routing, &is_stopped, needs_all)?
+    let groups = check_groups(routing, nodes, away, needs_all)?
         .map(|fewest| format!("each of their groups can then lose {fewest} more members"));
     Ok(
         match Vec::from_iter(chains.into_iter().chain(groups))
@@ -92,22 +91,29 @@ pub fn check_stop(
     )
 }
 
-/// How many more members the weakest group can lose without these targets (protocol EC10). `None`
-/// if no group has one of them.
+fn is_on(routing: &RoutingInfo, target: TargetId, nodes: &[NodeId]) -> bool {
+    let node = routing.node_of(target);
+    node.is_some_and(|node| nodes.contains(&node.id))
+}
+
+/// How many more members the weakest group of these nodes can lose without them and without those
+/// in `away` (protocol EC10). `None` if they have no member of a group.
 ///
 /// # Errors
 /// If a group would be unavailable, or with `needs_all` if it lacks another member.
 pub fn check_groups(
     routing: &RoutingInfo,
-    is_stopped: &dyn Fn(TargetId) -> bool,
+    nodes: &[NodeId],
+    away: &[NodeId],
     needs_all: bool,
 ) -> Result<Option<usize>, String> {
+    let is_stopped = |target| is_on(routing, target, nodes) || is_on(routing, target, away);
     let mut fewest = None::<usize>;
     for group in routing.groups() {
         let (name, targets) = (group.first, || {
             group.members(routing).flat_map(|chain| &chain.targets)
         });
-        if !targets().any(|it| is_stopped(it.id)) {
+        if !targets().any(|it| is_on(routing, it.id, nodes)) {
             continue;
         }
         let left = group

@@ -5,6 +5,7 @@
 //! | does not serve | it is not wanted any more | it is removed |
 //! | does not serve | otherwise | none: the usual resync copies it |
 //! | serves | all others serve, and are too few without the old one | the move ends, and both stay |
+//! | serves | all others serve, also the old one; the new one is in maintenance | none |
 //! | serves | all others serve, also the old one | the old one is asked to step down |
 //! | serves | all others serve, but not the old one | the old one is removed |
 //! | serves | another one is missing; the old one is in trouble | the old one is removed |
@@ -108,6 +109,7 @@ impl Planner<'_> {
                 .get(&chain.id)
                 .is_some_and(|step| step.target == old);
             return if serves(old) {
+                self.check_not_in_maintenance(moving.new)?;
                 Ok((!is_asked).then_some(Step::HandOver(old)))
             } else {
                 finish(Some(old))
@@ -121,6 +123,20 @@ impl Planner<'_> {
             None => Err(missing(self.cluster, self.facts, other)
                 .unwrap_or_else(|| wait(format!("chain {} is being resynced", chain.id), None))),
         }
+    }
+
+    /// A node in maintenance may stop at any moment, so its target cannot replace one that serves
+    /// (protocol OP19).
+    fn check_not_in_maintenance(&self, new: TargetId) -> Result<(), Wait> {
+        let node = self.cluster.routing.targets[&new].node;
+        if !self.facts.maintenance.contains_key(&node) {
+            return Ok(());
+        }
+        let remedy = format!("when it is back: penstock admin node maintenance {node} --off");
+        Err(wait(
+            format!("node {node} has a new replica, and is in maintenance"),
+            Some(&remedy),
+        ))
     }
 
     /// Whether a target is lost, or is in trouble on a disk that is being emptied.

@@ -399,6 +399,20 @@ fn lost_replicas_are_restored_after_their_time_unless_something_speaks_against_i
     assert!(!heals(3, &[1, 2], 60, false));
 }
 
+/// Checks protocol OP19.
+#[test]
+fn a_replica_is_not_handed_over_to_a_node_in_maintenance() {
+    let mut model = Model::new(3, 1, 0).with_chains(6, 2);
+    model.facts.maintenance.insert(NodeId(3), MINUTE);
+    let job = model.start(drain(1));
+    model.run();
+    model.expect_wait(job, "is in maintenance");
+    assert!(model.targets_on(1) > 0);
+    model.facts.maintenance.clear();
+    model.run();
+    assert_eq!(model.targets_on(1), 0);
+}
+
 #[test]
 fn an_operator_can_remove_nodes_for_which_self_healing_waits() {
     let mut model = Model::new(6, 1, 0).with_chains(12, 3);

@@ -198,17 +198,19 @@ pub(crate) fn change(cluster: &mut Cluster, change: JobChange) -> Result<(Change
 /// (protocol OP19).
 fn begin_maintenance(cluster: &mut Cluster, node: NodeId, seconds: u64) -> Result<(), Outcome> {
     let periods = &mut cluster.jobs.maintenance;
-    let mut nodes: Vec<NodeId> = periods.keys().copied().filter(|it| *it != node).collect();
-    let others = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
-    nodes.push(node);
-    check_stop(&cluster.routing, &nodes, false).map_err(|why| {
-        conflict(match others.join(", ").as_str() {
+    let away: Vec<NodeId> = periods.keys().copied().collect();
+    // An extension is needed most when other nodes have failed meanwhile.
+    if !away.contains(&node)
+        && let Err(why) = check_stop(&cluster.routing, &[node], &away, false)
+    {
+        let others = Vec::from_iter(away.iter().map(NodeId::to_string)).join(", ");
+        return Err(conflict(match others.as_str() {
             "" => format!("node {node} cannot be stopped now: {why}"),
-            others => format!(
+            _ => format!(
                 "node {node} cannot be stopped together with the nodes in maintenance ({others}): {why}; when one is back, run `penstock admin node maintenance NODE --off`"
             ),
-        })
-    })?;
+        }));
+    }
     let after = cluster.routing.version;
     periods.insert(node, Maintenance { after, seconds });
     Ok(())

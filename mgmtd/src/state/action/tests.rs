@@ -518,18 +518,22 @@ fn a_target_that_was_never_open_cannot_be_forced() {
 #[test]
 fn the_nodes_in_maintenance_never_have_all_serving_targets_of_a_chain() {
     let mut fixture = Fixture::new(3);
-    let mut maintain = |node, seconds| {
+    let maintain = |fixture: &mut Fixture, node, seconds| {
         let node = NodeId(node);
         fixture.act(Action::ChangeJobs(JobChange::Maintain { node, seconds }))
     };
-    // Node 4 has no target, and the second call for node 2 extends its time.
-    for node in [1, 2, 4, 2] {
-        maintain(node, 60).unwrap();
-    }
-    let refusal = maintain(3, 60).unwrap_err();
-    assert!(refusal.contains("in maintenance (1, 2, 4)"), "{refusal}");
-    maintain(1, 0).unwrap();
-    maintain(3, 60).unwrap();
+    maintain(&mut fixture, 1, 60).unwrap();
+    maintain(&mut fixture, 2, 60).unwrap();
+    let refusal = maintain(&mut fixture, 3, 60).unwrap_err();
+    assert!(refusal.contains("in maintenance (1, 2)"), "{refusal}");
+    maintain(&mut fixture, 1, 0).unwrap();
+    maintain(&mut fixture, 3, 60).unwrap();
+
+    // If the other node fails, an extension and a node without this chain are still accepted.
+    fixture.see(&[(1, LocalState::Offline)]);
+    assert_eq!(fixture.chain().serving().count(), 2);
+    maintain(&mut fixture, 2, 120).unwrap();
+    maintain(&mut fixture, 4, 60).unwrap();
 }
 
 #[test]
