@@ -22,13 +22,26 @@ impl Drop for Killed {
     }
 }
 
-/// Sends a signal to a process, directly.
+/// Sends a signal to a process, directly. After `STOP`, it waits until the process has stopped.
 ///
 /// Starting a program for this (`dev kill`) would close copies of all files that the test has open,
 /// and closing a file on a mount writes its data and waits for the servers.
 pub fn signal(pid: u32, signal: Signal) {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    kill_process(pid.expect("a pid"), signal).expect("our own process can be signalled");
+    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
+    kill_process(process.expect("a pid"), signal).expect("our own process can be signalled");
+    if signal != Signal::STOP {
+        return;
+    }
+    // One thread gets the signal. Until it is scheduled, the others still answer requests.
+    wait::until("the process to stop", Duration::from_secs(20), || {
+        let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter();
+        let running = tasks
+            .flatten()
+            .flatten()
+            .filter_map(|task| fs::read_to_string(task.path().join("stat")).ok())
+            .find(|it| (it.contains(") R ") || it.contains(") S ")) && !it.contains("(iou-"));
+        running.map_or(Ok(()), Err)
+    });
 }
 
 /// Kills the process of a service together with those that it has started, as the death of their

@@ -30,8 +30,8 @@ def captured():
 def until_rdma(after):
     began = time.monotonic()
     until(f"RDMA after {after}", captured, 30, 3)
-    print(f"rdma: it is back {time.monotonic() - began:.0f} s after {after}")
     until("the end of the note", lambda: captured() and NOTE not in status(), 60, 3)
+    print(f"rdma: it is back, and the note has ended {time.monotonic() - began:.0f} s after {after}")
 
 
 isolate()
