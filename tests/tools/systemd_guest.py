@@ -48,19 +48,28 @@ class Guest:
         options = f"""{processors} -cpu max -m 4096 -nodefaults -no-user-config -display none -no-reboot -serial file:console.log
             -drive file=disk,format=raw,if=none,id=disk,cache=unsafe -device nvme,drive=disk,serial=1
             -nic user,model=virtio-net-pci,hostfwd=tcp:127.0.0.1:{PORT}-:{PORT}"""
-        kernel = "root=/dev/nvme0n1 rw rootwait console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable random.trust_cpu=on"
+        kernel = "root=/dev/nvme0n1 rw rootwait console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off tsc=reliable random.trust_cpu=on"
         self.command = ["qemu-system-x86_64", *options.split(), "-kernel", next(Path(ROOT, "boot").glob("vmlinuz-*")), "-append", kernel]
         self.boot()
 
     def boot(self):
         def answers():
             assert self.machine.poll() is None, "the guest has ended"
+            # In about one boot of ten, the NVMe disk of qemu 7.2 does not answer when the kernel mounts the root.
+            if b"QID 1 timeout" in console.read_bytes():
+                print("the emulated disk hangs, so the guest boots again")
+                self.machine.kill(), self.machine.wait(), start()
             try:
                 return self.attempt("true", limit=10)[0]
             except OSError:
                 return False
 
-        self.machine = subprocess.Popen(self.command, stdin=subprocess.DEVNULL)
+        def start():
+            console.write_text("")
+            self.machine = subprocess.Popen(self.command, stdin=subprocess.DEVNULL)
+
+        console = Path("console.log")
+        start()
         until("the guest", answers, 900, 1)
 
     def reboot(self):

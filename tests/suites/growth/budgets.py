@@ -121,8 +121,9 @@ def little_memory():
         except OSError as error:
             assert error.errno == errno.ENOSPC
         assert 400 < number < 460, number
-        until("status to name the cause", lambda: "memory for records" in status(), pause=0.5)
-        assert "add disks" not in status()
+        # A node reports its space and its memory in separate messages.
+        is_right = lambda said: "% full" in said and "memory for records" in said and "add disks" not in said
+        until("status to name the cause", lambda: is_right(status()), pause=0.5)
         cluster.configure("storage", memory_bytes=30_000)
         for verb in "kill", "start":
             for node in 1, 2, 3:
