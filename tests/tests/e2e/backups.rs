@@ -41,12 +41,12 @@ fn name_of(path: &Path) -> String {
     format!("/{}", name.display())
 }
 
-/// The number of files that have chunks but no inode.
-fn orphans(cluster: &Cluster) -> u64 {
+/// The numbers of files that have chunks but no inode, and of those that a session still keeps.
+fn orphans(cluster: &Cluster) -> [u64; 2] {
     let held = cluster.command(&["admin", "file", "orphans", "--json"]);
     let held = held.expect_ok("admin file orphans").stdout;
     let held: serde_json::Value = serde_json::from_str(&held).expect("its JSON is as documented");
-    held["unknown"].as_u64().expect("it counts unknown files")
+    ["unknown", "unlinked"].map(|it| held[it].as_u64().expect("it counts them"))
 }
 
 /// Deletes the directory of the metadata server, and restores it from a backup.
@@ -81,10 +81,10 @@ fn change_files(cluster: &Cluster) -> [PathBuf; 2] {
     fs::write(cluster.mount().join("grown"), "before and after").expect("a file can be written");
     wait::until("the chunks to go", Duration::from_secs(60), || {
         let held = orphans(cluster);
-        if held == 0 {
+        if held == [0, 0] {
             Ok(())
         } else {
-            Err(format!("{held} files are being removed"))
+            Err(format!("{held:?} files are being removed"))
         }
     });
     removed
@@ -122,7 +122,7 @@ fn check_changed(cluster: &Cluster, removed: &[PathBuf; 2]) {
     fs::write(&removed[0], "anew").expect("a lost file can be written anew");
     let anew = fs::read_to_string(&removed[0]);
     assert_eq!(anew.expect("nothing is missing any more"), "anew");
-    assert!(orphans(cluster) > 0, "the data of newer files is kept");
+    assert!(orphans(cluster)[0] > 0, "the data of newer files is kept");
     let listed = cluster.command(&["admin", "file", "orphans", "--list"]);
     let listed = listed.expect_ok("orphans --list").stdout;
     assert!(listed.lines().count() > 1, "{listed}");
@@ -140,7 +140,11 @@ fn a_lost_namespace_comes_back_from_a_backup_made_under_load() {
         tree::make(root, 7, shape).expect("a tree can be made");
     }
     for name in ["removed", "accepted", "grown"] {
-        fs::write(cluster.mount().join(name), "before ").expect("a file can be written");
+        let path = cluster.mount().join(name);
+        fs::write(&path, "before ").expect("a file can be written");
+        // Otherwise the backup may find the file empty, so that it lacks no chunk later.
+        let synced = fs::File::open(path).and_then(|file| file.sync_all());
+        synced.expect("a file can be synced");
     }
     let hole = fs::File::create(cluster.mount().join("hole")).expect("a file can be made");
     hole.set_len(10_000).expect("a file can have a hole");
