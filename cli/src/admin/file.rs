@@ -111,8 +111,8 @@ Examples:
 
     /// Remove a directory and everything in it in one step.
     #[command(after_help = "\
-WARNING: this CANNOT BE UNDONE, unless a directory above the tree has a trash or a snapshot. The whole
-tree disappears immediately, however large it is, and so do the snapshots and trashes in it.
+WARNING: this CANNOT BE UNDONE, unless a directory above the tree has a trash or a snapshot. The
+whole tree disappears immediately, however large it is, and so do the snapshots and trashes in it.
 Permissions inside the tree are not checked.
 
 Its space becomes free in the background. Programs that have files of the tree open for writing can

@@ -69,8 +69,8 @@ Example:
     /// Say whether all files stay available if these nodes are stopped now. Exits with 1 if not.
     #[command(after_help = "\
 Only the chains of these nodes count, so a broken disk elsewhere blocks nothing. The answer reserves
-nothing, and nodes in maintenance count as running until they stop. If several storage nodes ask at the
-same time, let all of them use `penstock admin node maintenance` instead.
+nothing, and nodes in maintenance count as running until they stop. If several storage nodes ask at
+the same time, let all of them use `penstock admin node maintenance` instead.
 
 Example:
   until penstock admin node ok-to-stop 3 --complete; do sleep 1; done; ssh host3 reboot")]
@@ -87,7 +87,8 @@ Example:
     #[command(after_help = "\
 The command is refused unless all files stay available without this node and all others that are in
 maintenance. So it is safe to run it on many machines at once. Stop the node afterwards, and end the
-maintenance when it is back. A maintenance that has begun can always be extended.
+maintenance when it is back. A maintenance that has begun can always be extended, but the command
+exits with 1 if the node must not be stopped any more.
 
 Examples:
   penstock admin node maintenance 3 --for 2h

@@ -10,6 +10,7 @@ use types::{
     job::{Goal, JobChange, PlannedMove},
     node::{NodeKind, NodeStatus},
     status::{Status, StatusCode},
+    stopping::check_stop,
     version::RoutingVersion,
 };
 
@@ -107,8 +108,20 @@ impl Manager {
         deadline: Instant,
     ) -> Result<(), Status> {
         self.act(Action::ChangeJobs(change), asked, deadline)
-            .await
-            .map(drop)
+            .await?;
+        let JobChange::Maintain { node, seconds: 1.. } = change else {
+            return Ok(());
+        };
+        // An extension is always made, but success tells the operator to stop the node.
+        let cluster = self.cluster();
+        let away: Vec<NodeId> = cluster.jobs.maintenance.keys().copied().collect();
+        let checked = check_stop(&cluster.routing, &[node], &away, false);
+        checked.map(drop).map_err(|why| {
+            let message = format!(
+                "the maintenance of node {node} has its new time, but do not stop the node now: {why}; `penstock status` shows what has failed"
+            );
+            Status::new(StatusCode::Conflict, message)
+        })
     }
 
     /// The moves that a rebalance would make now.

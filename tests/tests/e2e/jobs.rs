@@ -216,6 +216,14 @@ fn storage_nodes_are_restarted_one_after_the_other() {
         "{page}"
     );
     expect_intact(&cluster, &content);
+    admin(&cluster, "node maintenance 2 --for 1h").expect_ok("node maintenance");
+    cluster.kill("storage-3");
+    wait::until("the extension to warn", LIMIT, || {
+        let said = admin(&cluster, "node maintenance 1 --for 2h").stderr;
+        said.contains("has its new time, but do not stop the node")
+            .then_some(())
+            .ok_or(said)
+    });
 }
 
 #[test]
