@@ -467,6 +467,5 @@ fn add_reason(list: &mut Vec<(String, String)>, key: &str, reason: &str) {
 /// When a file was changed last, in seconds since 1970. Programs can set the modification time to
 /// anything.
 fn changed_s(inode: &Inode) -> u64 {
-    let written = FileVersion::of(inode).map_or(0, |version| version.written_by.last_s());
-    (inode.times.ctime_ns / 1_000_000_000).max(written.into())
+    inode.times.ctime_ns.max(inode.written_ns()) / 1_000_000_000
 }

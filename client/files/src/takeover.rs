@@ -206,6 +206,8 @@ impl Takeover {
                 continue;
             };
             file.layer_state.doubt();
+            // Another handle may be older than this one.
+            (file.pages_seen_ns).fetch_min(open.inode.written_ns(), Ordering::Relaxed);
             let errors = WriteErrors::resumed(open.failures);
             let handle = open.handle;
             let added = self
@@ -373,9 +375,7 @@ impl Takeover {
             self.finish(others).await;
             Ok(())
         });
-        let writing = self
-            .writes
-            .while_current(file, left.written, false, writing);
+        let writing = self.writes.while_current(file, left.written, 0, writing);
         let (appended, written) = future::join(appending, writing).await;
         if let Err(status) = appended.and(written)
             && !(appends.is_empty() && others.is_empty())
@@ -447,7 +447,7 @@ impl Takeover {
             segment_id: SegmentId::End,
             reason: Reason::Now,
             written: self.ctx.env().now(),
-            is_leased: false,
+            seen_ns: 0,
             runs: loaded.map_or_else(
                 |_| Vec::new(),
                 |bytes| vec![(run.content.offset, bytes.freeze())],
@@ -490,7 +490,7 @@ impl Takeover {
                 Ok(bytes) => {
                     let without_records = Memory {
                         handover: &NO_RECORDS,
-                        is_leased: run.kept.get(RunRecord::LEASED),
+                        seen_ns: run.kept.get(RunRecord::SEEN_NS),
                         ..space
                     };
                     let source = Source::Borrowed(&bytes);

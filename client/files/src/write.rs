@@ -155,7 +155,7 @@ impl Writes {
             handover: &self.ctx.client.handover,
             inode,
             request,
-            is_leased: false,
+            seen_ns: 0,
         }
     }
 
@@ -196,10 +196,11 @@ impl Writes {
         let locks = &self.ctx.lock_table;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
         let has_lease = file.has_write_lease(self.ctx.leases());
-        let now = if is_mapped {
+        let now;
+        (now, space.seen_ns) = if is_mapped {
             self.mapped_at(file)
         } else {
-            self.ctx.env().now()
+            (self.ctx.env().now(), file.seen_ns())
         };
         let (was_empty, has_ready) = {
             let mut buffer = file.buffer.lock();
@@ -207,9 +208,6 @@ impl Writes {
             if !buffer.accepts(bytes, appends) || !behind.admits(memory, bytes) {
                 return Err(source);
             }
-            // A page of a mapping may be older than the lease. A close that has begun to give it
-            // back may not wait for these bytes, and one that begins later finds them.
-            space.is_leased = has_lease && !is_mapped && file.state.get(|it| it.holds_lease());
             if appends {
                 let is_kept = buffer.append(space, offset, source, now);
                 // While the buffer is locked, its bytes cannot be sent. So the next process finds

@@ -29,7 +29,7 @@ use crate::{
 
 /// The version of all records. **Raise it with each change of a type that a record contains.** The
 /// next process with another format cannot take over.
-pub const FORMAT: u64 = 12;
+pub const FORMAT: u64 = 13;
 
 /// What a record is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,9 +19,9 @@ const HEADER_VERSION: u8 = 1;
 
 /// The lowest version of the protocol that this release speaks. Both sides use the highest version
 /// that both know (protocol T4).
-pub(crate) const VERSION_MIN: u16 = 12;
+pub(crate) const VERSION_MIN: u16 = 13;
 /// The highest version of the protocol that this release speaks.
-pub(crate) const VERSION_MAX: u16 = 12;
+pub(crate) const VERSION_MAX: u16 = 13;
 
 /// Set on a Reply whose body is a `Status`.
 pub(crate) const FLAG_FAILED: u16 = 1;

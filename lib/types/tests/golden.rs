@@ -128,27 +128,27 @@ fn inodes() {
             holes: 7,
             written_by,
         }),
-        "0900ac020a14a40301020403040000000005060102808040040382020001090709ad02ac02000000",
+        "0a00ac020a14a403010204030400000000050601028080400403820200010907098084fea7e10880f092cbdd08000000",
     );
     persisted(
         &inode(InodeData::Directory {
             parent: InodeId(1),
             layout: None,
         }),
-        "0900ac020a14a4030102040304000000010100000000",
+        "0a00ac020a14a4030102040304000000010100000000",
     );
     persisted(
         &inode(InodeData::Symlink {
             target: b"a/b".to_vec(),
         }),
-        "0900ac020a14a40301020403040000000203612f62000000",
+        "0a00ac020a14a40301020403040000000203612f62000000",
     );
     persisted(
         &inode(InodeData::Special {
             kind: SpecialKind::BlockDevice,
             device: 300,
         }),
-        "0900ac020a14a40301020403040000000303ac02000000",
+        "0a00ac020a14a40301020403040000000303ac02000000",
     );
 }
 
@@ -175,7 +175,7 @@ fn acls() {
     directory.data_set = Some(InodeId(300));
     persisted(
         &directory,
-        "0900ac020a14a4030102040304010501ac020701080401e8030001ac02010100002000",
+        "0a00ac020a14a4030102040304010501ac020701080401e8030001ac02010100002000",
     );
 }
 
@@ -187,7 +187,7 @@ fn an_inode_in_a_tree() {
     symlink.tree = Some(InodeId(9));
     persisted(
         &symlink,
-        "0900ac020a14a40301020403040000000203612f6201090000",
+        "0a00ac020a14a40301020403040000000203612f6201090000",
     );
 }
 
@@ -195,7 +195,7 @@ fn an_inode_in_a_tree() {
 fn a_counted_inode() {
     let mut symlink = inode(InodeData::Symlink { target: vec![b'a'] });
     symlink.set_counted(true);
-    persisted(&symlink, "0900ac020a14a4030102040304000000020161000100");
+    persisted(&symlink, "0a00ac020a14a4030102040304000000020161000100");
 }
 
 #[test]
@@ -225,10 +225,10 @@ fn grants_and_capabilities() {
 
 #[test]
 fn inodes_of_other_versions_are_refused() {
-    for version in [1, 8, 10] {
+    for version in [1, 9, 11] {
         let refused = DecodeError::Version {
             found: version,
-            expected: 9,
+            expected: 10,
         };
         let [low, high] = version.to_le_bytes();
         assert_eq!(decode::<Inode>(&[low, high, 1]), Err(refused));

@@ -81,8 +81,6 @@ def outage(world):
     """Also the sessions of the mounts end in this time."""
     loads = start_loads(world)
     jobs = {name: prepare(world, name, "", call) for name, call in CALLS.items()} | {"locked": prepare(world, "locked", *LOCKED)}
-    # If another metadata server takes over, the other mount's writes of the last 5 s count as made during the outage (protocol LE12).
-    time.sleep(5)
     status = Path(f"/proc/{world.mounts[0].children()[0]}/status")
     with world.repairs:
         for host in world.managers + world.metas + world.storage:

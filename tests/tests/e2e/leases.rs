@@ -257,6 +257,51 @@ fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
         .expect("the locks of the dead host can be asked for");
 }
 
+/// A child of the test would inherit the file, and wait for the servers when it closes it. So the
+/// writer is a program of its own.
+const WRITER_IN_AN_OUTAGE: &str = r"
+import os, signal, sys
+file = os.open(sys.argv[1], os.O_WRONLY)
+for server in sys.argv[2:]:
+    os.kill(int(server), signal.SIGSTOP)
+os.write(file, b'later')
+os.fsync(file)
+";
+
+/// The new metadata server does not know when the outage began, and the mount's estimate lies
+/// before the other host's write (protocol LE12).
+#[test]
+fn a_write_of_another_host_just_before_an_outage_costs_no_data() {
+    if !run::installed("python3") {
+        return;
+    }
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let second = SecondMount::new(&cluster);
+    let servers = ["storage-1", "mgmtd-1", "meta-1"].map(|name| cluster.pid(name));
+    let mut writer = Command::new("python3");
+    writer.args(["-c", WRITER_IN_AN_OUTAGE]);
+    writer.arg(cluster.mount().join("file"));
+    writer.args(servers.map(|pid| pid.to_string()));
+    let there = second.path().join("file");
+    fs::write(&there, b"first").expect("it can be written");
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| run::run(&mut writer));
+        wait::until("the outage", TERM_MAX, || {
+            let state = fs::read_to_string(format!("/proc/{}/stat", servers[2]));
+            let state = state.expect("the server exists");
+            state.contains(") T ").then_some(()).ok_or(state)
+        });
+        wait::pause(Duration::from_secs(SUSPENDED));
+        process::signal(servers[0], Signal::CONT);
+        process::signal(servers[1], Signal::CONT);
+        cluster.kill("meta-1");
+        cluster.start("meta-1");
+        let ended = writing.join().expect("the thread ends");
+        ended.expect_ok("the writer");
+    });
+    assert_eq!(fs::read(there).expect("it can be read"), b"later");
+}
+
 /// A host is suspended while it has unsent data, and another one writes the same file
 /// (protocol LE12).
 #[test]

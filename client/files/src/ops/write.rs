@@ -181,10 +181,11 @@ impl FileSystem {
     ) -> BoxFuture<'_, Result<usize, Status>> {
         Box::pin(async move {
             let file = &self.ctx.writable(handle)?.file;
+            let (written, seen_ns) = self.parts.writes.mapped_at(file);
             let writing = self.write(handle, offset, data, WriteOptions::default());
             self.parts
                 .writes
-                .while_current(file, self.parts.writes.mapped_at(file), false, writing)
+                .while_current(file, written, seen_ns, writing)
                 .await
         })
     }

@@ -80,6 +80,8 @@ pub(crate) struct OpenFile {
     /// Programs have changed no page through a mapping before this time that the page cache has not
     /// written back.
     pub(crate) pages_clean: Mutex<Instant>,
+    /// `seen_ns` when the file was opened, which was before any change through a mapping.
+    pub(crate) pages_seen_ns: AtomicU64,
     /// A program has closed the file, and the metadata server may not know of all its writes.
     pub(crate) owes_report: AtomicBool,
     /// Data was sent because of its age, and its length has to be reported.
@@ -135,6 +137,7 @@ impl OpenFile {
             used: Mutex::new(now),
             flushed: Mutex::new(None),
             pages_clean: Mutex::new(now),
+            pages_seen_ns: AtomicU64::new(inode.written_ns()),
             owes_report: AtomicBool::new(false),
             wants_report: AtomicBool::new(false),
             is_reporting: AtomicBool::new(false),
@@ -158,6 +161,12 @@ impl OpenFile {
     /// These attributes.
     pub(crate) fn known(&self) -> Inode {
         self.attribute(Inode::clone)
+    }
+
+    /// The time of the last change of the content that this client knows of. What programs write
+    /// from now on is newer than all changes up to that time (protocol LE12).
+    pub(crate) fn seen_ns(&self) -> u64 {
+        self.attribute(Inode::written_ns)
     }
 
     /// Takes over attributes from the metadata server of which it is unknown when they were asked

@@ -57,8 +57,8 @@ pub(crate) struct Memory<'a> {
     pub(crate) inode: InodeId,
     /// The request of the kernel that writes, or 0.
     pub(crate) request: u64,
-    /// The new bytes were certainly written under the write lease.
-    pub(crate) is_leased: bool,
+    /// `OpenFile::seen_ns` before the program has written the new bytes.
+    pub(crate) seen_ns: u64,
 }
 
 /// A segment of the file by its number, or the bytes that are appended.
@@ -85,8 +85,8 @@ pub(crate) struct Batch {
     pub(crate) reason: Reason,
     /// When the oldest of the bytes were written.
     pub(crate) written: Instant,
-    /// All of them were certainly written under the write lease.
-    pub(crate) is_leased: bool,
+    /// The changes of the file up to this time are older than all of them.
+    pub(crate) seen_ns: u64,
     /// Bytes with their offsets in the file. For appended bytes, the offset is where the program
     /// assumed the end.
     pub(crate) runs: Vec<(u64, SharedBuf)>,
@@ -179,9 +179,8 @@ struct Run {
     buf: RegisteredBuf,
     /// How much of the buffer is used.
     length: usize,
-    /// All bytes were certainly written under the write lease. Never set for appended bytes, which
-    /// replace nothing.
-    is_leased: bool,
+    /// The lowest `Memory::seen_ns` of its bytes. 0 for appended bytes, which replace nothing.
+    seen_ns: u64,
 }
 
 /// Where a run belongs.
@@ -208,7 +207,7 @@ impl Run {
             kept: HandoverRecord::default(),
             buf,
             length,
-            is_leased: memory.is_leased && !position.appends,
+            seen_ns: if position.appends { 0 } else { memory.seen_ns },
         };
         run.keep(memory, position);
         run
@@ -231,16 +230,16 @@ impl Run {
         let note = RunExtent::new(self.length, memory.request);
         let before = &self.kept;
         self.kept = memory.handover.keep_with(Kind::Written, &run, note, before);
-        if self.is_leased {
-            self.kept.set(RunRecord::LEASED, true);
+        if self.seen_ns > 0 {
+            self.kept.set(RunRecord::SEEN_NS, self.seen_ns);
         }
     }
 
     /// To be called before the run gets other bytes.
-    fn note_lease(&mut self, is_leased: bool) {
-        if self.is_leased && !is_leased {
-            self.is_leased = false;
-            self.kept.set(RunRecord::LEASED, false);
+    fn note_seen(&mut self, seen_ns: u64) {
+        if seen_ns < self.seen_ns {
+            self.seen_ns = seen_ns;
+            self.kept.set(RunRecord::SEEN_NS, seen_ns);
         }
     }
 
@@ -539,7 +538,7 @@ impl WriteBuffer {
         let segment_id = self.ready.pop_front()?;
         let segment = self.segments.get_mut(&segment_id)?;
         let before = segment.waiting_memory();
-        let is_leased = segment.waiting.values().all(|run| run.is_leased);
+        let seen_ns = segment.waiting.values().map(|run| run.seen_ns).min();
         let taken = segment.take(memory, segment_id == SegmentId::End, self.segment_bytes);
         let (runs, records, memory) = taken;
         self.memory = self.memory - before + memory;
@@ -558,7 +557,7 @@ impl WriteBuffer {
             segment_id,
             reason: segment.ready.take().unwrap_or(Reason::Now),
             written: oldest.began,
-            is_leased,
+            seen_ns: seen_ns.unwrap_or_default(),
             runs,
             records,
         })

@@ -202,7 +202,11 @@ async fn space_that_does_not_exist_is_not_promised() {
 async fn data_that_has_waited_for_an_hour_is_sent_again_only_if_no_other_client_has_written() {
     for is_changed in [false, true] {
         let fixture = fixture().await;
-        let (env, handle) = (fixture.files.env(), fixture.open(Access::Write).await);
+        // This change is older than the data, although the clock of the server is an hour ahead.
+        let env = fixture.files.env();
+        let ahead_ns = env.wall().0 + 3_600_000_000_000;
+        fixture.world.lock().written_by.note(ClientId(2), ahead_ns);
+        let handle = fixture.open(Access::Write).await;
         fixture.world.lock().write_takes = SEND_LIMIT * 100;
         fixture.buffer(handle, 0, b"old").await.unwrap();
         env.sleep(SEND_LIMIT / 2).await;

@@ -21,7 +21,6 @@ use common::{
 };
 use types::{
     id::InodeId,
-    lease::{CUT_OFF, TERM},
     rpc::meta::{GetAttr, InodeRequest, Reclaim, ReclaimRequest},
     status::{Status, StatusCode},
     timeouts::{NO_LIMIT, SEND_LIMIT},
@@ -37,12 +36,6 @@ use crate::{
 
 /// The pause between two questions to the leases.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// Changes up to this long after the start of a cut are older than a write lease that the client
-/// had then, because others have waited for that lease much longer. It covers the inexact start of
-/// the cut, and the whole seconds in inodes.
-const BEFORE_LEASE: Duration = TERM.saturating_mul(4);
-const _: () = assert!(2 * BEFORE_LEASE.as_secs() < CUT_OFF.as_secs());
 
 /// No other client has changed a file. If its data needs the write lease, this client has it until
 /// this is dropped.
@@ -64,13 +57,12 @@ impl Drop for Unchanged<'_> {
 
 impl Writes {
     /// Sends data that programs have written at `written`. Gives up if the data is older than what
-    /// others have written. `is_leased` says that all of it was certainly written under the write
-    /// lease.
+    /// others have written. Their changes up to `seen_ns` are older than the data.
     pub(crate) async fn while_current<T>(
         &self,
         file: &OpenFile,
         written: Instant,
-        is_leased: bool,
+        seen_ns: u64,
         sending: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let mut sending = pin!(sending);
@@ -86,11 +78,8 @@ impl Writes {
             match step.await {
                 Ok(sent) => return sent,
                 Err(answer @ MaySend::IfUnchanged { since_ns, .. }) => {
-                    let since_ns = if is_leased {
-                        since_ns.saturating_add(BEFORE_LEASE.as_secs() * 1_000_000_000)
-                    } else {
-                        since_ns
-                    };
+                    // The start of the cut is inexact, and can lie before such a change.
+                    let since_ns = since_ns.max(seen_ns);
                     let unchanged = Box::pin(self.check_unchanged(file, since_ns)).await?;
                     checked = Some((answer, unchanged));
                 }
@@ -148,9 +137,10 @@ impl Writes {
         Ok(unchanged)
     }
 
-    /// The time for `while_current` of bytes that the page cache writes back from a mapping now.
-    pub(crate) fn mapped_at(&self, file: &OpenFile) -> Instant {
-        self.ctx.leases().mapped_at(*file.pages_clean.lock())
+    /// Both times for `while_current` of bytes that the page cache writes back from a mapping now.
+    pub(crate) fn mapped_at(&self, file: &OpenFile) -> (Instant, u64) {
+        let written = self.ctx.leases().mapped_at(*file.pages_clean.lock());
+        (written, file.pages_seen_ns.load(Ordering::Relaxed))
     }
 
     /// Makes the page cache write back what programs may have changed through mappings before a
@@ -218,7 +208,7 @@ impl Writes {
         offset: u64,
         data: Payload,
     ) -> Result<(), Status> {
-        let mut written_again = None;
+        let (mut written_again, seen_ns) = (None, file.seen_ns());
         loop {
             let writing = pin!(
                 self.ctx
@@ -233,6 +223,7 @@ impl Writes {
                     let since_ns = self.ctx.env().wall().0.saturating_sub(
                         u64::try_from(waited.max(SEND_LIMIT).as_nanos()).unwrap_or(u64::MAX),
                     );
+                    let since_ns = since_ns.max(seen_ns);
                     written_again = Some(Box::pin(self.check_unchanged(file, since_ns)).await?);
                 }
                 written if written_again.is_some() => return written.map_err(Status::unknown),

@@ -132,7 +132,7 @@ impl Writes {
                 // Pinned here, because each wrapper would hold the future twice.
                 let runs = pin!(self.send_runs(file, &batch));
                 let sending = pin!(self.while_locked(file, runs));
-                self.while_current(file, batch.written, batch.is_leased, sending)
+                self.while_current(file, batch.written, batch.seen_ns, sending)
                     .await
             }
             // It replaces nothing, however old it is.
@@ -219,7 +219,13 @@ impl Writes {
             // written the same bytes after it.
             let _unchanged = if age >= SEND_LIMIT {
                 let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
-                let since_ns = self.ctx.env().wall().0.saturating_sub(age_ns);
+                let since_ns = self
+                    .ctx
+                    .env()
+                    .wall()
+                    .0
+                    .saturating_sub(age_ns)
+                    .max(batch.seen_ns);
                 Some(Box::pin(self.check_unchanged(file, since_ns)).await?)
             } else {
                 None

@@ -133,40 +133,40 @@ pub struct TruncateIntent {
 }
 
 /// Who has changed the content of a file. A client that was cut off finds out with it whether
-/// others have written meanwhile (protocol LE12). Times are those of the server, in seconds
-/// since 1970.
+/// others have written meanwhile (protocol LE12). Times are those of the server, in nanoseconds
+/// since 1970. **Each change has a later time than the one before,** whatever the clocks say.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrittenBy {
-    /// The lowest bits of the id of the client that has reported the last change, and the time. 0:
-    /// none
-    last: (u32, u32),
+    /// The lowest bits of the id of the client that has reported the last change. 0: none
+    client: u32,
+    last_ns: u64,
     /// When another client than this one has reported a change for the last time. 0: never
-    others: u32,
+    others_ns: u64,
 }
 
 impl WrittenBy {
     /// Notes that a client has changed the content now.
     pub fn note(&mut self, client: ClientId, now_ns: u64) {
-        let (client, now) = (short(client), seconds(now_ns));
-        if self.last.0 != client {
-            self.others = self.last.1;
+        if self.client != short(client) {
+            (self.client, self.others_ns) = (short(client), self.last_ns);
         }
-        self.last = (client, now);
+        self.last_ns = now_ns.max(self.last_ns.saturating_add(1));
     }
 
-    /// When the last change was reported, in seconds since 1970. 0: never
-    pub fn last_s(&self) -> u32 {
-        self.last.1
+    /// When the last change was reported, in whole seconds since 1970. 0: never
+    pub fn last_s(&self) -> u64 {
+        self.last_ns / 1_000_000_000
     }
 
-    /// Whether another client may have changed the content since this time.
+    /// Whether another client has reported a change after this time.
     pub fn others_since(&self, client: ClientId, since_ns: u64) -> bool {
-        let others = if self.last.0 == short(client) {
-            self.others
-        } else {
-            self.last.1
-        };
-        others > 0 && others >= seconds(since_ns)
+        let is_last = self.client == short(client);
+        since_ns
+            < if is_last {
+                self.others_ns
+            } else {
+                self.last_ns
+            }
     }
 }
 
@@ -174,10 +174,6 @@ impl WrittenBy {
 fn short(client: ClientId) -> u32 {
     let bits = client.0 & u128::from(u32::MAX);
     u32::try_from(bits).unwrap_or_default().max(1)
-}
-
-fn seconds(ns: u64) -> u32 {
-    u32::try_from(ns / 1_000_000_000).unwrap_or(u32::MAX)
 }
 
 /// The attributes that depend on the kind of the inode.
@@ -314,7 +310,7 @@ pub struct Inode {
 }
 
 impl Versioned for Inode {
-    const VERSION: u16 = 9;
+    const VERSION: u16 = 10;
 }
 
 impl Inode {
@@ -395,7 +391,16 @@ impl Inode {
         Some(acl.to_attribute())
     }
 
-    /// Whether another client may have changed the content of a file since this time.
+    /// When the last change of the content of a file was reported, or 0. All later changes count as
+    /// made after this time.
+    pub fn written_ns(&self) -> u64 {
+        match &self.data {
+            InodeData::File { written_by, .. } => written_by.last_ns,
+            _ => 0,
+        }
+    }
+
+    /// Whether another client has reported a change of the content of a file after this time.
     pub fn was_written_by_others(&self, client: ClientId, since_ns: u64) -> bool {
         match &self.data {
             InodeData::File { written_by, .. } => written_by.others_since(client, since_ns),
@@ -573,12 +578,15 @@ mod tests {
         let mut by = WrittenBy::default();
         assert!(!by.others_since(mine, 0));
         by.note(mine, at(10));
-        assert!(!by.others_since(mine, 0) && by.others_since(other, at(10)));
+        assert!(!by.others_since(mine, 0) && by.others_since(other, at(10) - 1));
         by.note(other, at(20));
         // A report of the first client that was under way for a long time.
         by.note(mine, at(30));
         by.note(mine, at(31));
-        assert!(by.others_since(mine, at(20)) && !by.others_since(mine, at(21)));
-        assert!(by.others_since(other, at(31)) && !by.others_since(other, at(32)));
+        assert!(by.others_since(mine, at(20) - 1) && !by.others_since(mine, at(20)));
+        assert!(by.others_since(other, at(31) - 1) && !by.others_since(other, at(31)));
+        // The clock of the next server is behind.
+        by.note(other, at(25));
+        assert!(by.others_since(mine, at(31)));
     }
 }

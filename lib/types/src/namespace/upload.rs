@@ -96,7 +96,7 @@ impl UploadedFile {
 }
 
 impl Versioned for UploadedFile {
-    const VERSION: u16 = 3;
+    const VERSION: u16 = 4;
 }
 
 /// A directory whose finished files appear in a bucket.
@@ -140,7 +140,7 @@ pub struct Upload {
 }
 
 impl Versioned for Upload {
-    const VERSION: u16 = 3;
+    const VERSION: u16 = 4;
 }
 
 /// An upload is behind when finished files have been waiting without a break for this many seconds.

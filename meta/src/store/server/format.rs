@@ -12,7 +12,7 @@ use crate::error::MetaError;
 pub(crate) const KEY: [u8; 4] = *b"FORM";
 
 /// The format that this release reads and writes.
-pub const FORMAT: u32 = 13;
+pub const FORMAT: u32 = 14;
 
 /// The cluster and namespace that a store belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ mod tests {
         store(&mut *txn, owner);
         assert_eq!(load(&mut *txn).await, Ok(Some(owner)));
         let mut pinned = [0; 36];
-        (pinned[0], pinned[4], pinned[5], pinned[20]) = (13, 2, 1, 3);
+        (pinned[0], pinned[4], pinned[5], pinned[20]) = (14, 2, 1, 3);
         assert_eq!(owner.encode(), pinned);
         txn.set(&KEY, &4_u32.to_le_bytes());
         assert_eq!(load(&mut *txn).await, Err(MetaError::OtherFormat));

@@ -20,9 +20,9 @@ pub(crate) struct RunRecord {
 
 impl RunRecord {
     pub(crate) const EXTENT: Field<RunExtent> = Field::FIRST;
-    /// All bytes were certainly written under the write lease. For appended bytes, this field is
-    /// `AppendRecord::DONE`.
-    pub(crate) const LEASED: Field<bool> = Field::SECOND;
+    /// The changes of the file up to this time are older than all bytes. For appended bytes, this
+    /// field is `AppendRecord::DONE`.
+    pub(crate) const SEEN_NS: Field<u64> = Field::SECOND;
 
     /// Where the bytes lie, and how many there are.
     pub(crate) fn location(&self, note: RunExtent) -> (Location, usize) {

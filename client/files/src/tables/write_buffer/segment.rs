@@ -44,7 +44,7 @@ impl Segment {
                 at = gap_end;
                 continue;
             };
-            run.note_lease(memory.is_leased);
+            run.note_seen(memory.seen_ns);
             // Overwrites what the run has, and then extends it up to the next one.
             let inside = index(at - *start);
             let known = (run.length - inside).min(rest.len());
@@ -78,7 +78,7 @@ impl Segment {
                         appends,
                     };
                     let bytes = &run.buf[..run.length];
-                    last.note_lease(run.is_leased);
+                    last.note_seen(run.seen_ns);
                     last.extend(memory, position, bytes, index(segment_bytes));
                 }
                 _ => joined.push((at, run)),

@@ -22,7 +22,7 @@ fn memory(pool: &BufPool) -> Memory<'_> {
         handover: &NO_HANDOVER,
         inode: InodeId(5),
         request: 0,
-        is_leased: false,
+        seen_ns: 0,
     }
 }
 
@@ -266,12 +266,12 @@ fn the_next_process_knows_whether_an_append_is_complete() {
     assert!(run.content.appends && run.content.location(note).1 == 7);
 }
 
-/// Checks protocol DU3.
+/// Checks protocol LE12.
 #[test]
-fn bytes_count_as_leased_only_until_others_are_mixed_in() {
+fn joined_bytes_are_only_as_new_as_the_oldest_of_them() {
     let (pool, now) = (BufPool::shared(1 << 20), Env::real().now());
     // The second write extends the first, overwrites it, or lies just before it.
-    for (second, is_leased) in [(12, true), (12, false), (10, false), (8, true), (8, false)] {
+    for (second, seen_ns) in [(12, 7), (12, 3), (10, 3), (10, 0), (8, 7), (8, 3)] {
         let handover = Handover::create().unwrap();
         handover.set_buffers(&pool);
         let mut memory = Memory {
@@ -279,19 +279,19 @@ fn bytes_count_as_leased_only_until_others_are_mixed_in() {
             ..memory(&pool)
         };
         let mut buffer = WriteBuffer::new(CHUNK);
-        for (offset, is_leased) in [(10, true), (second, is_leased)] {
-            memory.is_leased = is_leased;
+        for (offset, seen_ns) in [(10, 5), (second, seen_ns)] {
+            memory.seen_ns = seen_ns;
             buffer.write(memory, offset, Source::Borrowed(b"ab"), now);
         }
         buffer.rush();
         let batch = buffer.next(memory).unwrap();
-        assert_eq!(batch.is_leased, is_leased, "{second}");
+        assert_eq!(batch.seen_ns, seen_ns.min(5), "{second}");
         let file = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
         let _left = ManuallyDrop::new((buffer, batch));
         let next = Handover::take_over(file, Vec::new()).unwrap();
         let [run] = &next.found::<RunRecord>(Kind::Written)[..] else {
             panic!("there is one run");
         };
-        assert_eq!(run.kept.get(RunRecord::LEASED), is_leased, "{second}");
+        assert_eq!(run.kept.get(RunRecord::SEEN_NS), seen_ns.min(5), "{second}");
     }
 }

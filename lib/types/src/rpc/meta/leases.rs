@@ -51,7 +51,7 @@ pub struct ReclaimRequest {
     pub inode: InodeId,
     /// A new session. The lease ends with it.
     pub session: SessionId,
-    /// No other client may have changed the file since this time, in nanoseconds since 1970.
+    /// No other client may have changed the file after this time, in nanoseconds since 1970.
     pub since_ns: u64,
 }
 
