@@ -16,7 +16,6 @@ mod lock;
 mod mounting;
 mod owner;
 mod paths;
-mod ports;
 mod process;
 mod services;
 mod state;

@@ -32,13 +32,15 @@ use types::{
     version::RoutingVersion,
 };
 
-use crate::{args::ServeArgs, error::Usage, invitation::Invitation, out};
+use crate::{args::ServeArgs, error::Usage, invitation::Invitation, out, ports};
 
 /// How long the managers may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 const NEEDS_PORT: &str = "--listen: others must find this manager again, so it needs a fixed port";
 /// The usual admin port of a role is so much higher than its port for requests.
 const ADMIN_PORTS_AFTER: u16 = 10;
+/// A port that is free on the loopback address can be taken on another one.
+const PORTS_TRIED: usize = 4;
 /// The file with the settings, in the directory of the server.
 pub(crate) const CONFIG: &str = "config.toml";
 /// The file with a new key until the managers have accepted it. So a file `key` always means that
@@ -106,7 +108,7 @@ pub(crate) async fn prepare(env: &Env, role: Role, args: &ServeArgs) -> anyhow::
     }
     let [listen, own] = match &args.listen {
         Some(listen) => [listen.clone(), listen.clone()],
-        None => free_address(role, &invitation.managers)?,
+        None => free_address(env, role, &invitation.managers)?,
     };
     let address = args.advertised(&own)?;
     let node = entry.node.context("the manager has assigned no node id")?;
@@ -153,6 +155,7 @@ fn base_config(dir: &Path, role: Role, node: NodeId, listen: &str) -> anyhow::Re
 /// Writes the configuration of a metadata server whose directory was lost. `key` is the file with
 /// its new key, unless the cluster is open.
 pub(crate) fn configure_restored(
+    env: &Env,
     dir: &Path,
     node: NodeId,
     key: Option<&Path>,
@@ -162,7 +165,7 @@ pub(crate) fn configure_restored(
         dir,
         Role::Meta,
         node,
-        &free_address(Role::Meta, &managers)?[0],
+        &free_address(env, Role::Meta, &managers)?[0],
     )?;
     table.extend(key.map(|key| ("key".to_owned(), path_value(key))));
     table.insert("mgmtd".to_owned(), managers.into());
@@ -342,21 +345,25 @@ fn managers(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Resu
 
 /// Where a new server listens, with the usual port if that is free now, and its address towards the
 /// managers.
-fn free_address(role: Role, managers: &[String]) -> anyhow::Result<[String; 2]> {
+fn free_address(env: &Env, role: Role, managers: &[String]) -> anyhow::Result<[String; 2]> {
     let manager = managers
         .first()
         .context("the invitation names no manager")?;
     let ip = role::ip_towards(manager).with_context(|| {
         format!("cannot find out how {manager} reaches this machine; give --listen HOST:PORT")
     })?;
-    let (bound, port) = match ip {
-        // A cluster on one machine has several servers of a role, which may start at the same time.
-        _ if ip.is_loopback() => (ip, 0),
-        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), usual_port(role)),
-        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), usual_port(role)),
+    let bound = match ip {
+        _ if ip.is_loopback() => ip,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let listen = TcpListener::bind((bound, port))
-        .or_else(|_| TcpListener::bind((bound, 0)))?
-        .local_addr()?;
-    Ok([listen, SocketAddr::new(ip, listen.port())].map(|it| it.to_string()))
+    let is_free = |port: &u16| TcpListener::bind((bound, *port)).is_ok();
+    // A cluster on one machine has several servers of a role, which may start at the same time.
+    let port = if !ip.is_loopback() && is_free(&usual_port(role)) {
+        usual_port(role)
+    } else {
+        let found = ports::pick(env, PORTS_TRIED)?.into_iter().find(is_free);
+        found.context("cannot find a free port; give --listen HOST:PORT")?
+    };
+    Ok([bound, ip].map(|ip| SocketAddr::new(ip, port).to_string()))
 }

@@ -22,6 +22,7 @@ mod mount_helper;
 mod mount_log;
 
 mod out;
+mod ports;
 mod serve;
 mod top;
 mod units;

@@ -268,7 +268,7 @@ async fn restore_backup(
     client.end_session().await;
     end.trigger();
     let restored = restored.with_context(|| format!("restore to {}", args.to.display()))?;
-    plan.finish(&managers, &args.to).await?;
+    plan.finish(env, &managers, &args.to).await?;
     if json {
         return out::json(&RestoreAnswer {
             backup: answer(env, &args.dir, &restored.backup),

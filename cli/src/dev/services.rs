@@ -20,11 +20,10 @@ use types::id::NodeId;
 use super::{
     mounting,
     paths::Paths,
-    ports,
     process::{self, Lifetime},
     state::{Service, ServiceKind, Shape, State},
 };
-use crate::{cluster::Cluster, out};
+use crate::{cluster::Cluster, out, ports};
 
 /// The interval of health checks while a service starts.
 pub(super) const POLL: Duration = Duration::from_millis(25);

@@ -329,6 +329,11 @@ fn a_storage_node_joins_with_one_command_and_leaves_with_another() {
     };
     let mut node = serve(&["storage", "--data", &dir, "--join", token]);
     nodes("storage 2/2 alive");
+    // While the node is stopped, the kernel must not give its port to an outgoing connection.
+    let config = fs::read_to_string(format!("{dir}/config.toml")).expect("it has joined");
+    let port = config.split_once("\nlisten = \"127.0.0.1:");
+    let port = port.and_then(|(_, rest)| rest.split('"').next()?.parse::<u16>().ok());
+    assert!(matches!(port, Some(17_000..30_000)), "{config}");
     // The invitation was used.
     let again = run::penstock(["storage", "--data", &other, "--join", token]);
     again.expect_error(1, &["cannot join"]);

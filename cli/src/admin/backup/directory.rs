@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use common::private;
+use common::{env::Env, private};
 use types::{
     access::Role,
     id::NodeId,
@@ -105,7 +105,12 @@ impl Plan {
     }
 
     /// Called when the data is restored.
-    pub(super) async fn finish(&self, cluster: &Cluster, dir: &Path) -> anyhow::Result<()> {
+    pub(super) async fn finish(
+        &self,
+        env: &Env,
+        cluster: &Cluster,
+        dir: &Path,
+    ) -> anyhow::Result<()> {
         let Some(node) = self.node else {
             return Ok(());
         };
@@ -115,11 +120,13 @@ impl Plan {
                 dir.display()
             )
         };
-        configure(cluster, dir, node).await.with_context(unfinished)
+        configure(env, cluster, dir, node)
+            .await
+            .with_context(unfinished)
     }
 }
 
-async fn configure(cluster: &Cluster, dir: &Path, node: NodeId) -> anyhow::Result<()> {
+async fn configure(env: &Env, cluster: &Cluster, dir: &Path, node: NodeId) -> anyhow::Result<()> {
     private::make_directory(dir, private::OWNER_ONLY)?;
     let (list, file) = (
         listed(cluster).await?,
@@ -157,5 +164,11 @@ async fn configure(cluster: &Cluster, dir: &Path, node: NodeId) -> anyhow::Resul
         .members
         .into_iter()
         .map(|(_, address)| address);
-    join::configure_restored(dir, node, has_keys.then_some(&*file), managers.collect())
+    join::configure_restored(
+        env,
+        dir,
+        node,
+        has_keys.then_some(&*file),
+        managers.collect(),
+    )
 }

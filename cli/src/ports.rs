@@ -1,7 +1,7 @@
-//! Chooses ports for the services of a new cluster, which keep them.
+//! Chooses ports for new servers, which keep them.
 //!
 //! The ports are below the range that the kernel uses for outgoing connections. Otherwise a
-//! connection could use the port of a service while the service is stopped.
+//! connection could use the port of a server while the server is stopped.
 
 use std::{
     io,
