@@ -325,6 +325,13 @@ impl Drop for Cluster {
             self.show_logs();
         }
         if self.dir().join("dev.json").exists() {
+            // If a test has left a server dead, the mount can wait a minute for it.
+            let status = self.dev(&["status", "--json"]).stdout;
+            let services: Vec<ServiceStatus> = serde_json::from_str(&status).unwrap_or_default();
+            if services.iter().any(|it| it.pid.is_none()) {
+                // This fails if the mount has ended already.
+                let _ = self.dev(&["kill", "mount"]);
+            }
             let ended = self.dev(&["down"]);
             if ended.code != Some(0) {
                 run::note(&format!(
