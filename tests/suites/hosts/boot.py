@@ -40,9 +40,11 @@ def cluster_boots_late():
         unmounted.end()
         stopped.holder.terminate()
         assert stopped.holder.wait(10) == 0 and not stopped.point.is_mount()
+        if IS_LONG:
+            time.sleep(300)
         # The managers alone are not enough.
         cluster.dev("start", "mgmtd-1")
-        time.sleep(300 if IS_LONG else 20)
+        time.sleep(20)
         assert str(patient.point) in attempt("df", "--all", limit=5)[1]
         assert "Input/output error" in attempt("touch", hasty.point / "file", limit=10)[1]
         assert [job.poll() for job in jobs] == [None, None]

@@ -36,6 +36,9 @@ def mounts_under_limits():
     with Measured("--storage", "1"):
         small_shm = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=64m shm /dev/shm && exec "$@"', "sh"]
         assert verdict(small_shm, "/dev/shm") == "warning"
+        # This mount is visible only in that namespace.
+        copying = "mkdir small; ./penstock mount small; cp penstock small; cmp penstock small/penstock; ./penstock umount small"
+        run(*small_shm, "sh", "-ec", copying)
         for before, check, expected in [
             (["tools/refuse", "pidfd_open"], "pidfd", "warning"),
             (["prlimit", "--nofile=256"], "open files", "warning"),
