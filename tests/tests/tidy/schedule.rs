@@ -11,7 +11,7 @@ use tests::{binary, run};
 use super::files;
 
 /// A longer shift does not fit behind `scripts/test full` in CI.
-const SHIFT_MINUTES_MAX: u32 = 17;
+const SHIFT_MINUTES_MAX: u32 = 12;
 
 fn read(path: &str) -> String {
     fs::read_to_string(binary::workspace().join(path)).expect("the file can be read")
