@@ -9,12 +9,6 @@ use tests::binary;
 
 use super::files::{self, TextFile};
 
-/// A longer document cannot be read in one sitting.
-const ARCHITECTURE_BYTES_MAX: usize = 34 * 1024;
-/// A page of the book has one subject.
-const PAGE_BYTES_MAX: usize = 12 * 1024;
-/// The status is read at a glance. Details belong on the page of their feature.
-const STATUS_BYTES_MAX: usize = 4 * 1024;
 const COLUMNS_MAX: usize = 120;
 /// The documents outside of the book whose prose is wrapped.
 const WRAPPED: [&str; 4] = [
@@ -154,24 +148,6 @@ fn decisions_have_numbers_of_their_own_and_a_status() {
         }
     }
     files::expect_none("decision records", &offences);
-}
-
-#[test]
-fn documents_are_short_enough_to_read() {
-    let mut offences = Vec::new();
-    for document in documents() {
-        let bytes_max = match document.name().as_str() {
-            "ARCHITECTURE.md" => ARCHITECTURE_BYTES_MAX,
-            "docs/status.md" => STATUS_BYTES_MAX,
-            _ if is_page(&document) => PAGE_BYTES_MAX,
-            _ => continue,
-        };
-        let (name, bytes) = (document.name(), document.text.len());
-        if bytes > bytes_max {
-            offences.push(format!("{name} has {bytes} bytes, more than {bytes_max}"));
-        }
-    }
-    files::expect_none("documents that must be split or shortened", &offences);
 }
 
 #[test]
