@@ -549,7 +549,7 @@ impl Heart {
                     chain_version: chain.version,
                     state: self.local(target.id, state, target.opened_on.is_some()),
                     used_bytes: 1,
-                    version_sum: 0,
+                    rank: types::version::ReplicaRank(0),
                 }
             })
             .collect()

@@ -64,7 +64,7 @@ fn heartbeat() -> Heartbeat {
             chain_version: ChainVersion(1),
             state: LocalState::Offline,
             used_bytes: 7,
-            version_sum: 0,
+            rank: types::version::ReplicaRank(0),
         }],
         routing_version: RoutingVersion(3),
         resyncs: vec![ResyncReport {

@@ -12,11 +12,13 @@
 //! | what to send to the successor, and what does its answer mean? | predecessor | `forward` |
 //! | which version may be read? | the target that a client reads from | `read` |
 //! | what does a syncing successor lack? | predecessor | `sync` |
+//! | which target continues after all have died? | a target that has served last | `rank` |
 
 pub(crate) mod dedup;
 pub(crate) mod follow;
 pub(crate) mod forward;
 pub(crate) mod horizon;
+pub(crate) mod rank;
 pub(crate) mod read;
 pub(crate) mod role;
 pub(crate) mod sync;

@@ -42,7 +42,7 @@ use self::{changes::Changes, progress::Progress, unconfirmed::Unconfirmed};
 use crate::{
     chunk_locks::{ChunkLock, ChunkLocks},
     disk::Disk,
-    replica::dedup::DedupTable,
+    replica::{dedup::DedupTable, rank::Rank},
 };
 
 /// How long a target that left its chain because its disk was full waits before it asks to return.
@@ -88,9 +88,8 @@ pub(crate) struct Target {
     pub(crate) forgotten: Mutex<forgotten::Forgotten>,
     /// Notified when its queue has got a first entry.
     pub(crate) has_removed: Notify,
-    /// The sum of the versions of its chunks when it was last opened (DU4). It is set before the
-    /// view says Online.
-    pub(crate) version_sum: AtomicU64,
+    /// Its rank when it was last opened (DU4). It is set before the view says Online.
+    pub(crate) rank: Mutex<Rank>,
     /// It has served last and is open, so the others of that set may take its chunks (DU4).
     pub(crate) is_offered: AtomicBool,
     /// Its digest when it was last opened, until a chunk is locked (S6).
@@ -134,7 +133,7 @@ impl Target {
             unconfirmed: Unconfirmed::default(),
             forgotten: Mutex::default(),
             has_removed: Notify::new(),
-            version_sum: AtomicU64::new(0),
+            rank: Mutex::default(),
             is_offered: AtomicBool::new(false),
             digest: Mutex::default(),
             changes,

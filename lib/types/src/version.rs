@@ -22,6 +22,11 @@ ids! {
     HeartbeatNumber(u64);
 }
 
+/// The position of a target among those that have served last. A chain continues with the highest
+/// one (protocol DU4). Only ranks of the same last serving set can be compared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReplicaRank(pub u64);
+
 impl ChunkVersion {
     /// The version after this one.
     #[must_use]

@@ -630,7 +630,9 @@ mod tests {
             .extensions = tags.clone();
         map.nodes.get_mut(&id).unwrap().extensions = tags.clone();
         let dead = |_| types::target::LocalState::Offline;
-        let decided = transition::evaluate(&map.chains[&ChainId(1)], &dead, &|_| 0);
+        let decided = transition::evaluate(&map.chains[&ChainId(1)], &dead, &|_| {
+            types::version::ReplicaRank(0)
+        });
         let commands = [
             Command::Observe(Observation {
                 chains: vec![decided.unwrap()],
@@ -666,8 +668,10 @@ mod tests {
         let mut cluster = three_nodes();
         run(&mut cluster, &create(5, &[&[1, 2]]));
         let dead = |_| types::target::LocalState::Offline;
-        let chain =
-            transition::evaluate(&cluster.routing.chains[&ChainId(1)], &dead, &|_| 0).unwrap();
+        let chain = transition::evaluate(&cluster.routing.chains[&ChainId(1)], &dead, &|_| {
+            types::version::ReplicaRank(0)
+        })
+        .unwrap();
         let decision = Command::Observe(Observation {
             chains: vec![chain],
             ..Observation::default()

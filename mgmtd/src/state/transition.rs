@@ -13,6 +13,7 @@ use types::{
     chain::{Chain, ChainTarget},
     id::TargetId,
     target::{LocalState, PublicState},
+    version::ReplicaRank,
 };
 
 #[cfg(test)]
@@ -57,7 +58,7 @@ pub enum TransitionError {
 }
 
 /// Returns the next version of a chain for these local states of its targets, or `None` if nothing
-/// changes. `sum` is the sum of versions that a target has reported (protocol DU4).
+/// changes. `rank` is the rank that a target has reported (protocol DU4).
 ///
 /// # Panics
 /// When the result breaks an invariant: because of a bug here, or because the chain was invalid
@@ -65,10 +66,10 @@ pub enum TransitionError {
 pub fn evaluate(
     chain: &Chain,
     local: &dyn Fn(TargetId) -> LocalState,
-    sum: &dyn Fn(TargetId) -> u64,
+    rank: &dyn Fn(TargetId) -> ReplicaRank,
 ) -> Option<Chain> {
     let old = in_order(&chain.targets);
-    let serving = serving_after(&old, local, sum);
+    let serving = serving_after(&old, local, rank);
     let mut syncing = None;
     let mut targets: Vec<ChainTarget> = old
         .iter()
@@ -84,7 +85,7 @@ pub fn evaluate(
             }
         })
         .collect();
-    targets.sort_by_key(|target| rank(target.state));
+    targets.sort_by_key(|target| position(target.state));
     if targets == chain.targets {
         return None;
     }
@@ -125,11 +126,11 @@ pub(crate) fn with_equal_targets(
 /// Groups the targets by state. Within a group they keep their order.
 pub(crate) fn in_order(targets: &[ChainTarget]) -> Vec<ChainTarget> {
     let mut targets = targets.to_vec();
-    targets.sort_by_key(|target| rank(target.state));
+    targets.sort_by_key(|target| position(target.state));
     targets
 }
 
-fn rank(state: PublicState) -> usize {
+fn position(state: PublicState) -> usize {
     PublicState::ALL
         .iter()
         .position(|candidate| *candidate == state)
@@ -137,12 +138,12 @@ fn rank(state: PublicState) -> usize {
 }
 
 /// Returns the targets that serve in the new chain: those that served and are alive, or else the
-/// alive target of the last serving set with the highest sum, the first of equal ones; and a target
+/// alive target of the last serving set with the highest rank, the first of equal ones; and a target
 /// whose resync is complete.
 fn serving_after(
     old: &[ChainTarget],
     local: &dyn Fn(TargetId) -> LocalState,
-    sum: &dyn Fn(TargetId) -> u64,
+    rank: &dyn Fn(TargetId) -> ReplicaRank,
 ) -> Vec<TargetId> {
     let alive = |state: PublicState| {
         old.iter()
@@ -151,7 +152,7 @@ fn serving_after(
     };
     let mut serving: Vec<TargetId> = alive(PublicState::Serving).collect();
     if serving.is_empty() {
-        serving.extend(alive(PublicState::LastServing).min_by_key(|target| Reverse(sum(*target))));
+        serving.extend(alive(PublicState::LastServing).min_by_key(|target| Reverse(rank(*target))));
     }
     serving.extend(
         alive(PublicState::Syncing).filter(|target| local(*target) == LocalState::UpToDate),
@@ -187,7 +188,7 @@ fn not_serving(
 /// The first rule that is broken.
 pub fn check_chain(chain: &Chain) -> Result<(), TransitionError> {
     let states: Vec<PublicState> = chain.targets.iter().map(|target| target.state).collect();
-    if !states.is_sorted_by_key(|state| rank(*state)) {
+    if !states.is_sorted_by_key(|state| position(*state)) {
         return Err(TransitionError::Order);
     }
     let count = |state| states.iter().filter(|other| **other == state).count();

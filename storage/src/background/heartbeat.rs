@@ -241,6 +241,6 @@ fn report_of(node: &Node, target: &Target) -> Option<TargetReport> {
         chain_version: view.chain.version,
         state: view.local,
         used_bytes: target.disk.engine().map_or(0, used),
-        version_sum: target.version_sum.load(Ordering::SeqCst),
+        rank: target.rank.lock().reported(),
     })
 }

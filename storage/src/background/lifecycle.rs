@@ -27,6 +27,7 @@ use crate::{
     node::Node,
     replica::{
         dedup::DedupTable,
+        rank::Rank,
         sync::{Digesting, FIRST_CHUNK, next_page, version_sum},
         update,
     },
@@ -234,7 +235,7 @@ async fn reopen(
         from = next_page(&page, PAGE);
         tokio::task::yield_now().await;
     }
-    target.version_sum.store(sum, Ordering::SeqCst);
+    *target.rank.lock() = Rank::of(sum);
     target.set_digest(digest.finish());
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! acknowledged writes. Then this target takes those of the other one.
 //!
 //! They are stored as pending versions, and count only if the chain continues with this target.
+//! `replica::rank` decides; this module does the I/O.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -32,15 +33,14 @@ use crate::{
     node::Node,
     replica::{
         horizon::Horizon,
+        rank::{Comparison, Rank, Relation, Verdict},
         role::address_of,
-        sync::{FIRST_CHUNK, Page, Surplus, compare, newest, next_page, version_sum},
+        sync::{FIRST_CHUNK, Page, compare, newest, next_page},
         version::size_class,
     },
     target::Target,
 };
 
-/// A target that lacks more chunks than this has the lower sum anyway, unless a horizon is lost.
-const CHUNKS_MAX: usize = if cfg!(test) { 1 << 8 } else { 1 << 14 };
 const PAGE: usize = 1024;
 /// The time for all other targets together. The managers wait longer for a node that runs (DU5).
 const MERGE_LIMIT: Duration = Duration::from_secs(15);
@@ -55,31 +55,13 @@ struct Merge<'a> {
     deadline: Instant,
     /// By how much the sum of versions has risen.
     gain: u64,
-    /// The highest sum with which this target loses, if it has to and the sums do not show that.
-    sum_max: u64,
-    /// Who continues if the merge fails and the sums do not tell.
-    fallback: Option<Rank>,
+    /// The rank of the target before this comparison.
+    rank: Rank,
+    /// Its rank if the merge fails.
+    fallback: Rank,
 }
 
-/// The result of a comparison, for targets whose sums lack the versions of a lost horizon.
-#[derive(Clone, Copy)]
-enum Rank {
-    Below(u64),
-    Above(u64),
-}
-
-#[derive(Default)]
-struct Comparison {
-    mine: Surplus,
-    theirs: Surplus,
-    /// What can be taken, and by how many versions it is ahead.
-    newer: Vec<(ChunkId, PendingMeta, u32)>,
-    /// The sum of the versions that the other target has records of.
-    their_sum: u64,
-    their_horizon: Horizon,
-}
-
-/// Merges a target that has served last. Only complete comparisons raise its sum of versions, or it
+/// Merges a target that has served last. Only complete comparisons raise its rank, or it
 /// could win with a part of what it has lost.
 ///
 /// # Errors
@@ -96,7 +78,7 @@ pub(super) async fn with_others(node: &Node, target: &Target, chain: &Chain) -> 
         .iter()
         .filter(|it| it.state == PublicState::LastServing && it.id != target.id);
     let count = u32::try_from(others.clone().count()).unwrap_or(1);
-    let mut sum_max = u64::MAX;
+    let mut rank = *target.rank.lock();
     for other in others {
         let deadline = node.env.now() + MERGE_LIMIT / count;
         let mut merge = Merge {
@@ -106,22 +88,23 @@ pub(super) async fn with_others(node: &Node, target: &Target, chain: &Chain) -> 
             other: other.id,
             deadline,
             gain: 0,
-            sum_max,
-            fallback: None,
+            rank,
+            fallback: rank,
         };
-        merge.run().await?;
-        sum_max = merge.sum_max;
+        rank = merge.run().await?;
     }
-    target.version_sum.fetch_min(sum_max, Ordering::SeqCst);
+    *target.rank.lock() = rank;
     Ok(())
 }
 
 impl Merge<'_> {
-    async fn run(&mut self) -> Result<(), Status> {
+    /// Returns the new rank of the target.
+    async fn run(&mut self) -> Result<Rank, Status> {
         let (env, mut is_open) = (&self.node.env, false);
         loop {
-            let Err(status) = self.attempt(&mut is_open).await else {
-                return Ok(());
+            let status = match self.attempt(&mut is_open).await {
+                Ok(rank) => return Ok(rank),
+                Err(status) => status,
             };
             let map = self.node.routing.current();
             if map
@@ -147,21 +130,18 @@ impl Merge<'_> {
                 .is_some_and(|it| it.status == NodeStatus::Alive);
             if !(is_open || may_pass && is_alive) {
                 // It compares itself with this target when it is opened.
-                return Ok(());
+                return Ok(self.rank);
             }
             if !may_pass || env.now() >= self.deadline {
                 tracing::warn!(target = self.target.id.0, other = self.other.0, %status,
                     "cannot merge two replicas that have served last; the one with more updates continues");
-                if let Some(rank) = self.fallback {
-                    self.rank(rank);
-                }
-                return Ok(());
+                return Ok(self.fallback);
             }
             env.sleep(PAUSE).await;
         }
     }
 
-    async fn attempt(&mut self, is_open: &mut bool) -> Result<(), Status> {
+    async fn attempt(&mut self, is_open: &mut bool) -> Result<Rank, Status> {
         let naming = FinishSyncRequest {
             chain: self.chain.id,
             chain_version: self.chain.version,
@@ -170,81 +150,37 @@ impl Merge<'_> {
         let digest = self.ask::<GetDigest>(&naming).await?;
         *is_open = true;
         if digest.is_some() && digest == self.target.digest() {
-            return Ok(());
+            return Ok(self.rank);
         }
-        let Comparison {
-            mine,
-            theirs,
-            mut newer,
-            their_sum,
-            their_horizon,
-        } = self.compare().await?;
-        newer.retain(|it| it.0 != ChunkId::HORIZON || !their_horizon.is_unknown());
-        // A sum lacks the forgotten versions if the horizon is lost, so the comparison decides.
-        let is_ranked =
-            their_horizon.is_unknown() || self.target.forgotten.lock().horizon.is_unknown();
-        let their_sum = their_sum.saturating_add(their_horizon.sum);
-        let rank = |is_behind| {
-            if is_behind {
-                Rank::Below(their_sum)
-            } else {
-                // The lead orders two targets that are both ahead of a third one.
-                Rank::Above(their_sum.saturating_add(mine.lead))
-            }
-        };
-        let has_lost = theirs.lost > 0;
-        if is_ranked && self.gain == 0 {
-            self.fallback = (has_lost != (mine.lost > 0)).then(|| rank(has_lost));
+        let found = self.compare().await?;
+        let is_merging = self.gain > 0;
+        if !is_merging {
+            self.fallback = found
+                .fallback()
+                .map_or(self.rank, |it| self.rank.after(&found, it));
         }
-        let sum = self.target.version_sum.load(Ordering::SeqCst);
-        let (sum, is_behind) = match mine.latest.zip(theirs.latest) {
-            // If nothing differs, a known horizon is to replace a lost one.
-            None if self.gain == 0 => (
-                sum,
-                theirs.latest.is_some() || mine.latest.is_none() && !their_horizon.is_unknown(),
-            ),
-            Some(_) if self.gain == 0 && mine.is_undone_before(&theirs) => {
-                (sum.saturating_sub(mine.pending), true)
-            }
-            Some(_) if self.gain == 0 && theirs.is_undone_before(&mine) => {
-                (sum + theirs.pending, false)
-            }
-            _ if newer.len() > CHUNKS_MAX => {
+        let relation = match found.verdict(is_merging) {
+            Verdict::Decided(relation) => relation,
+            Verdict::TooDifferent => {
                 return Err(Status::new(
                     StatusCode::ReplicaDiverged,
                     "too many chunks differ",
                 ));
             }
-            _ => {
+            Verdict::Merge => {
                 // This comes first, because a later attempt sees no loss in what was taken.
-                if has_lost && their_horizon.is_unknown() {
+                if found.must_cover_all_files() {
                     self.cover_all_files().await?;
                 }
-                for (chunk, version, lead) in newer {
-                    self.take(chunk, version).await?;
-                    self.gain += u64::from(lead);
+                for (chunk, version, lead) in &found.newer {
+                    self.take(*chunk, version.clone()).await?;
+                    self.gain += u64::from(*lead);
                 }
                 self.adopt_channels(naming).await?;
-                // With equal sums, the target that has seen both is the safer choice.
-                (sum + self.gain + 1, false)
+                Relation::Merged { gain: self.gain }
             }
         };
-        self.target.version_sum.store(sum, Ordering::SeqCst);
-        if is_ranked {
-            self.rank(rank(is_behind));
-        }
-        Ok(())
-    }
-
-    fn rank(&mut self, rank: Rank) {
-        match rank {
-            Rank::Below(sum) => self.sum_max = self.sum_max.min(sum.saturating_sub(1)),
-            Rank::Above(sum) => {
-                self.target
-                    .version_sum
-                    .fetch_max(sum.saturating_add(1), Ordering::SeqCst);
-            }
-        }
+        Ok(self.rank.after(&found, relation))
     }
 
     /// The horizon of an old disk does not cover what the other target has forgotten since.
@@ -292,12 +228,8 @@ impl Merge<'_> {
     }
 
     async fn compare(&self) -> Result<Comparison, Status> {
-        let (engine, mut next, mut found) = (
-            self.target.disk.engine()?,
-            Some(FIRST_CHUNK),
-            Comparison::default(),
-        );
-        let horizon = self.target.forgotten.lock().horizon.clone();
+        let (engine, mut next) = (self.target.disk.engine()?, Some(FIRST_CHUNK));
+        let mut found = Comparison::new(self.target.forgotten.lock().horizon.clone());
         while let Some(from) = next {
             let request = ListChunksRequest {
                 chain: self.chain.id,
@@ -328,18 +260,13 @@ impl Merge<'_> {
                     page.chunks
                         .get(page.chunks.binary_search_by_key(&id, |it| it.id).ok()?)
                 });
-                found.mine.add(own, other, &found.their_horizon);
-                if let Some((lead, other)) = found.theirs.add(other, own, &horizon).zip(other)
-                    && found.newer.len() <= CHUNKS_MAX
-                {
-                    found.newer.push((id, newest(other), lead));
-                }
+                found.add_difference(own, other);
             }
             next = differences.next;
             // The next page repeats the others.
             let listed = &pages[1].chunks;
             let listed = &listed[..listed.partition_point(|it| next.is_none_or(|end| it.id < end))];
-            found.their_sum = found.their_sum.saturating_add(version_sum(listed));
+            found.count_theirs(listed);
         }
         Ok(found)
     }

@@ -10,11 +10,7 @@ use std::cmp::Ordering;
 use types::{
     chunk::{ChunkId, ChunkMeta, ContentDigest, PendingMeta},
     id::InodeId,
-    stored_namespace,
-    version::ChainVersion,
 };
-
-use crate::replica::{horizon::Horizon, update::VERSION_MAX};
 
 /// A page of chunks: all chunks from its start up to `complete_below`.
 #[derive(Clone, Debug)]
@@ -90,87 +86,6 @@ pub(crate) fn newest(meta: &ChunkMeta) -> PendingMeta {
     })
 }
 
-/// The versions of a target that another one of the last serving set lacks (protocol DU4).
-#[derive(Debug, Default)]
-pub(crate) struct Surplus {
-    /// The newest version of the chain in which one of them was made; `None` if there are none.
-    pub(crate) latest: Option<ChainVersion>,
-    /// How many of them are pending.
-    pub(crate) pending: u64,
-    /// By how many versions their chunks are ahead in all.
-    pub(crate) lead: u64,
-    /// How many committed ones the other target has lost, because it cannot have forgotten them.
-    pub(crate) lost: u64,
-    /// Whether one of them is committed, or follows a committed one that the other target lacks.
-    has_committed: bool,
-    /// Whether the other target has continued such a chunk from an earlier state.
-    has_diverged: bool,
-    /// Whether files may have been forgotten here of which the other target still has data (GW1).
-    has_forgotten: bool,
-}
-
-impl Surplus {
-    /// Whether a resync may have undone these versions before those of `other` were made. It undoes
-    /// committed ones only after `force-last-serving` or the wait of DU5, so that needs evidence.
-    pub(crate) fn is_undone_before(&self, other: &Self) -> bool {
-        other.has_forgotten
-            || !self.has_forgotten
-                && self.latest < other.latest
-                && (!self.has_committed || self.has_diverged)
-    }
-
-    /// Counts a chunk. Returns by how many versions it is ahead, if it can replace the other one.
-    pub(crate) fn add(
-        &mut self,
-        own: Option<&ChunkMeta>,
-        other: Option<&ChunkMeta>,
-        other_horizon: &Horizon,
-    ) -> Option<u32> {
-        let (new, old) = (newest(own?), other.map(newest));
-        let is_horizon = own?.id == ChunkId::HORIZON;
-        // The repair that has emptied a horizon has also lost its version (GW1).
-        if is_horizon
-            && old
-                .as_ref()
-                .is_some_and(|it| it.length.min(new.length) == 0)
-        {
-            return None;
-        }
-        // Its versions begin again after that, so a higher one can be older.
-        let is_older = old
-            .as_ref()
-            .is_some_and(|it| it.chain_version > new.chain_version);
-        let lead = new
-            .update_version
-            .0
-            .checked_sub(old.as_ref().map_or(0, |it| it.update_version.0))?;
-        // The number of a refused or undone update is used again.
-        let content = |it: &PendingMeta| it.exists.then_some((it.length, it.checksum));
-        if lead == 0 && old.is_none_or(|old| content(&old) == content(&new))
-            || new.update_version.0 > VERSION_MAX
-        {
-            return None;
-        }
-        let is_pending = own?.pending.is_some();
-        self.latest = self.latest.max(Some(new.chain_version));
-        self.pending += u64::from(is_pending);
-        self.lead += u64::from(lead);
-        if !is_pending || lead > 1 {
-            self.has_committed = true;
-            let file = own?.id.inode;
-            let may_be_forgotten = other_horizon.covers(file) || stored_namespace::owns(file);
-            self.lost +=
-                u64::from(!is_horizon && lead > 0 && (other.is_some() || !may_be_forgotten));
-            self.has_forgotten |= is_horizon && lead > 1 && !is_older;
-            let committed = other.filter(|it| it.commit_version.0 > 0);
-            self.has_diverged |= committed.is_some_and(|it| {
-                it.commit_version == new.update_version || it.chain_version > new.chain_version
-            });
-        }
-        (lead > 0 || !is_pending && other?.pending.is_some()).then_some(lead)
-    }
-}
-
 /// Computes the digest of a target from its pages (protocol S6). It covers what `compare` looks at.
 #[derive(Debug, Default)]
 pub(crate) struct Digesting {
@@ -238,7 +153,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use types::{checksum::Checksum, version::ChunkVersion};
+    use types::{
+        checksum::Checksum,
+        version::{ChainVersion, ChunkVersion},
+    };
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Writes while replicas fail, and what they leave behind.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use types::{
     checksum::Checksum,
@@ -210,7 +210,7 @@ pub(super) async fn continue_with_higher_sum(cluster: &Cluster, order: [u64; 2])
         cluster.start_node(id).await;
         cluster.wait_local(id, LocalState::Online).await;
     }
-    let sum = |id| cluster.target(id).version_sum.load(Ordering::SeqCst);
+    let sum = |id| cluster.target(id).rank.lock().reported();
     let winner = if sum(1) >= sum(2) { 1 } else { 2 };
     cluster.set_chain(&[(winner, Serving), (3 - winner, Syncing)]);
     cluster.wait_local(3 - winner, LocalState::UpToDate).await;

@@ -1,6 +1,6 @@
 //! Removed files leave no records, and late requests about them still fail (protocol GW1, GW2).
 
-use std::{ops::Range, sync::atomic::Ordering, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use common::shutdown::Shutdown;
 use engine::UpdateRequest;
@@ -391,7 +391,7 @@ async fn two_repaired_disks_do_not_tie_above_an_old_one() {
     for id in [3, 2, 1] {
         cluster.start_node(id).await;
         cluster.wait_local(id, LocalState::Online).await;
-        sums.push(cluster.target(id).version_sum.load(Ordering::SeqCst));
+        sums.push(cluster.target(id).rank.lock().reported());
     }
     assert!(sums[0] < sums[1] && sums[1] < sums[2], "{sums:?}");
 }

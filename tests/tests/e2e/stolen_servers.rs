@@ -143,7 +143,7 @@ fn reports_about_the_targets_of_other_nodes_are_ignored() {
             chain_version: ChainVersion(u32::MAX),
             state: LocalState::Offline,
             used_bytes: 0,
-            version_sum: 0,
+            rank: types::version::ReplicaRank(0),
         });
         heartbeat.resyncs.push(ResyncReport {
             target,

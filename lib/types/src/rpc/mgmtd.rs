@@ -39,7 +39,7 @@ use crate::{
         },
     },
     usage::{ClientReport, ListedClient, Top, Watched},
-    version::{ChainTableVersion, ChainVersion, HeartbeatNumber, RoutingVersion},
+    version::{ChainTableVersion, ChainVersion, HeartbeatNumber, ReplicaRank, RoutingVersion},
 };
 
 methods! { Mgmtd:
@@ -340,8 +340,8 @@ pub struct TargetReport {
     pub state: LocalState,
     /// The space that its chunks use, in bytes, without those of data sets.
     pub used_bytes: u64,
-    /// The sum of the newest versions of all its chunks when it was opened (protocol DU4).
-    pub version_sum: u64,
+    /// Its rank when it was opened (protocol DU4).
+    pub rank: ReplicaRank,
 }
 
 /// The progress of a resync, reported by the node that sends the chunks. Totals are estimates,

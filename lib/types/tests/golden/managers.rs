@@ -114,7 +114,7 @@ fn heartbeats() {
                 chain_version: ChainVersion(1),
                 state: LocalState::UpToDate,
                 used_bytes: 10,
-                version_sum: 14,
+                rank: types::version::ReplicaRank(14),
             }],
             routing_version: RoutingVersion(5),
             resyncs: vec![mgmtd::ResyncReport {

@@ -225,12 +225,13 @@ impl Planner<'_> {
             let found = states.iter().find(|(id, _)| *id == target);
             found.map_or(LocalState::Offline, |(_, state)| *state)
         };
-        let sum = |target| {
+        let rank = |target| {
             self.heard
                 .known(self.routing(), target)
-                .map_or(0, |it| it.sum)
+                .map(|it| it.rank)
+                .unwrap_or_default()
         };
-        let new = transition::evaluate(chain, &local, &sum)?;
+        let new = transition::evaluate(chain, &local, &rank)?;
         let are_equal = |pair| self.heard.are_equal(self.routing(), chain, pair);
         Some(transition::with_equal_targets(chain, new, &are_equal))
     }

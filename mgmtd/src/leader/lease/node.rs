@@ -13,7 +13,7 @@ use types::{
     rpc::mgmtd::{DiskReport, Heartbeat, ResyncReport, TargetReport},
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
-    version::{ChainVersion, HeartbeatNumber, RoutingVersion},
+    version::{ChainVersion, HeartbeatNumber, ReplicaRank, RoutingVersion},
 };
 
 /// Cheap to clone: the reports about targets and disks are shared.
@@ -52,8 +52,8 @@ pub(super) struct Known {
     pub(super) down: Option<Instant>,
     /// The space that it uses.
     pub(super) bytes: u64,
-    /// The sum of its versions (DU4).
-    pub(super) sum: u64,
+    /// Its position in the last serving set (DU4).
+    pub(super) rank: ReplicaRank,
     /// The digest that was reported with `state` (S6).
     pub(super) digest: Option<ContentDigest>,
 }
@@ -200,7 +200,7 @@ fn judge(
         state,
         down: is_down.then(|| before.and_then(|it| it.down).unwrap_or(now)),
         bytes: report.used_bytes,
-        sum: report.version_sum,
+        rank: report.rank,
         digest,
     }
 }

@@ -291,7 +291,7 @@ async fn a_repeated_heartbeat_earns_the_same_lease_and_renews_nothing() {
         chain_version: ChainVersion(1),
         state: LocalState::UpToDate,
         used_bytes: 0,
-        version_sum: 0,
+        rank: types::version::ReplicaRank(0),
     }];
     assert_eq!(world.send(&only).unwrap(), FULL);
     assert_eq!(world.at(2300).send(&only).unwrap(), FULL);

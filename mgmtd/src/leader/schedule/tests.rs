@@ -176,7 +176,9 @@ impl Model {
         };
         let chains = cluster.routing.chains.values();
         let chains = chains
-            .filter_map(|chain| transition::evaluate(chain, &local, &|_| 0))
+            .filter_map(|chain| {
+                transition::evaluate(chain, &local, &|_| types::version::ReplicaRank(0))
+            })
             .collect();
         let targets = || cluster.routing.targets.keys().copied();
         let troubled = targets()

@@ -116,7 +116,8 @@ impl Fixture {
             let named = states.iter().find(|(id, _)| TargetId(*id) == target);
             named.map_or(LocalState::UpToDate, |(_, state)| *state)
         };
-        let chain = transition::evaluate(self.chain(), &local, &|_| 0).expect("nothing changes");
+        let chain = transition::evaluate(self.chain(), &local, &|_| types::version::ReplicaRank(0))
+            .expect("nothing changes");
         self.apply(&Command::Observe(Observation {
             chains: vec![chain],
             ..Observation::default()
@@ -600,7 +601,7 @@ fn observe_at_random(env: &Env, fixture: &mut Fixture) {
         })
         .collect();
     let seen = |id| local[&id];
-    let chain = transition::evaluate(fixture.chain(), &seen, &|_| 0);
+    let chain = transition::evaluate(fixture.chain(), &seen, &|_| types::version::ReplicaRank(0));
     let status = match env.random_below(4) {
         0 => NodeStatus::Failed,
         _ => NodeStatus::Alive,

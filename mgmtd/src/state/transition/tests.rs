@@ -61,14 +61,14 @@ fn lookup(local: &Locals) -> impl Fn(TargetId) -> LocalState {
     |target| local[usize::try_from(target.0).unwrap() - 1]
 }
 
-/// The sums of versions of the four targets: the highest is neither first nor last, and two are
+/// The ranks of the four targets: the highest is neither first nor last, and two are
 /// equal.
-fn sum(target: TargetId) -> u64 {
-    [5, 9, 9, 7][usize::try_from(target.0).unwrap() - 1]
+fn rank(target: TargetId) -> ReplicaRank {
+    ReplicaRank([5, 9, 9, 7][usize::try_from(target.0).unwrap() - 1])
 }
 
 fn after(chain: &Chain, local: &Locals) -> Chain {
-    evaluate(chain, &lookup(local), &sum).unwrap_or_else(|| chain.clone())
+    evaluate(chain, &lookup(local), &rank).unwrap_or_else(|| chain.clone())
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn every_change_keeps_the_invariants_and_changes_end() {
         // The same local states change a chain at most twice: a target that leaves service stays
         // out for one evaluation before it can be resynced. Then nothing changes any more.
         for _ in 0..3 {
-            let Some(new) = evaluate(&current, &lookup(local), &sum) else {
+            let Some(new) = evaluate(&current, &lookup(local), &rank) else {
                 return;
             };
             check_transition(&current, &new).unwrap();
@@ -125,7 +125,7 @@ fn heals(chain: &Chain) -> bool {
             Some(PublicState::Serving | PublicState::Syncing) => LocalState::UpToDate,
             _ => LocalState::Online,
         };
-        match evaluate(&chain, &local, &sum) {
+        match evaluate(&chain, &local, &rank) {
             Some(new) => chain = new,
             None => break,
         }
@@ -259,9 +259,9 @@ fn holds(condition: &str, id: TargetId, chain: &Chain, local: &Locals) -> bool {
         .iter()
         .filter(|it| it.state == PublicState::LastServing && alive(local(it.id)));
     let mut back = back.map(|it| it.id);
-    let highest = back.clone().map(sum).max();
+    let highest = back.clone().map(rank).max();
     let returned = back
-        .find(|id| Some(sum(*id)) == highest)
+        .find(|id| Some(rank(*id)) == highest)
         .filter(|_| served.is_none());
     let resynced = first(&[PublicState::Syncing], &|state| {
         state == LocalState::UpToDate

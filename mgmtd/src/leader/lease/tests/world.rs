@@ -149,7 +149,7 @@ impl World {
             chain_version,
             state,
             used_bytes: 0,
-            version_sum: self.sums.get(&node).copied().unwrap_or(0),
+            rank: types::version::ReplicaRank(self.sums.get(&node).copied().unwrap_or(0)),
         }];
         self.send(&heartbeat)
     }
@@ -181,7 +181,7 @@ impl World {
             chain_version: routing.chains[&target.chain].version,
             state,
             used_bytes: 0,
-            version_sum: 0,
+            rank: types::version::ReplicaRank(0),
         }));
         heartbeat
     }
