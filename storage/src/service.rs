@@ -167,7 +167,10 @@ async fn update_chunks(
         } else {
             incoming.sharer()
         };
-        let mut done = serve_write::update(node, item, payload, sharer, incoming.deadline).await?;
+        let age_s = incoming.caller.fields.age_s;
+        let age = (age_s > 0).then(|| std::time::Duration::from_secs(age_s.into()));
+        let mut done =
+            serve_write::update(node, item, payload, sharer, age, incoming.deadline).await?;
         // A client that may only write could compute the content from the checksums before and
         // after its writes.
         if incoming.limited().is_some() {

@@ -90,6 +90,8 @@ pub(crate) struct Target {
     pub(crate) has_removed: Notify,
     /// Its rank when it was last opened (DU4). It is set before the view says Online.
     pub(crate) rank: Mutex<Rank>,
+    /// The chain version on its disk, while that is older than the map requires (DU6).
+    pub(crate) stale: Mutex<Option<ChainVersion>>,
     /// It has served last and is open, so the others of that set may take its chunks (DU4).
     pub(crate) is_offered: AtomicBool,
     /// Its digest when it was last opened, until a chunk is locked (S6).
@@ -134,6 +136,7 @@ impl Target {
             forgotten: Mutex::default(),
             has_removed: Notify::new(),
             rank: Mutex::default(),
+            stale: Mutex::default(),
             is_offered: AtomicBool::new(false),
             digest: Mutex::default(),
             changes,

@@ -139,7 +139,9 @@ impl StorageClient {
         };
         let age = Duration::from_nanos(monotonic_ns().saturating_sub(content.sent_ns));
         let deadline = shared.env.now() + limit.saturating_sub(age);
-        let (done, _is_known) = shared.repeat(&job, content.tag, true, None, deadline).await;
+        let (done, _is_known) = shared
+            .repeat(&job, content.tag, Some(age), None, deadline)
+            .await;
         done.map(|_| ())
     }
 }

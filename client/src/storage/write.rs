@@ -477,14 +477,14 @@ impl Shared {
             .map_err(|_| channels_in_use())?;
         let tag = channel.tag(self.client);
         let mut kept = self.keep(job, tag, append.as_deref());
-        let may_have_run = false;
-        let repeated = self.repeat(job, tag, may_have_run, limit, deadline);
+        let repeated = self.repeat(job, tag, None, limit, deadline);
         let (mut result, mut is_known) = repeated.await;
         let damaged = job.program().filter(|from| from.was_damaged());
         if !is_known && (damaged.is_some() || Requester::has_left()) {
             let cancellation = job.cancellation();
             kept = self.keep(&cancellation, tag, None);
-            let cancelled = Box::pin(self.repeat(&cancellation, tag, true, None, deadline));
+            let cancelled =
+                Box::pin(self.repeat(&cancellation, tag, Some(Duration::ZERO), None, deadline));
             (result, is_known) = Requester::default().run(cancelled).await;
             // The write may have run before, and so may have made the file longer.
             result = result
@@ -533,23 +533,24 @@ impl Shared {
     }
 
     /// Sends an update under its tag until its outcome is known. Also returns whether it is.
-    /// `may_have_run` is true if it was sent before.
+    /// `sent` says how long ago it was first sent, if it was.
     pub(super) async fn repeat(
         self: &Arc<Self>,
         job: &Job<'_>,
         tag: UpdateTag,
-        mut may_have_run: bool,
+        sent: Option<Duration>,
         limit: Option<&BatchLimit>,
         deadline: Instant,
     ) -> (Result<UpdateDone, Status>, bool) {
         let mut map = self.routing.current();
         let mut chain = job.chain(&map);
         let mut retries = None;
-        let (inode, mut first) = (job.chunk.inode, self.env.wall().0);
+        let (inode, mut may_have_run) = (job.chunk.inode, sent.is_some());
         // The replicas may have forgotten the tag by then (protocol HM3). This clock counts
         // suspends.
-        let is_old =
-            |first| Duration::from_nanos(self.env.wall().0.saturating_sub(first)) >= SEND_LIMIT;
+        let now = || Duration::from_nanos(self.env.wall().0);
+        let mut first = now().saturating_sub(sent.unwrap_or_default());
+        let is_old = |first| now().saturating_sub(first) >= SEND_LIMIT;
         loop {
             let allowed = match self.may_repeat(job, may_have_run && is_old(first)) {
                 Ok(()) => self.capability(inode, Right::Write, deadline).await,
@@ -569,7 +570,9 @@ impl Shared {
             }
             let result = match &chain {
                 Ok(chain) => {
-                    self.update_once(&map, *chain, job, tag, shown, deadline)
+                    let attempt =
+                        job.attempt(tag, may_have_run.then(|| now().saturating_sub(first)));
+                    self.update_once(&map, *chain, job, attempt, shown, deadline)
                         .await
                 }
                 Err(status) => Err(NotDone::NotRun(status.clone())),
@@ -609,7 +612,7 @@ impl Shared {
             };
             match waited {
                 Ok(()) if may_have_run => {}
-                Ok(()) => first = self.env.wall().0,
+                Ok(()) => first = now(),
                 Err(status) if may_have_run => return (Err(status.unknown()), false),
                 Err(status) => return (Err(status.refused()), true),
             }

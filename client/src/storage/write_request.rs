@@ -1,7 +1,7 @@
 //! Sends updates to the heads of their chains. Those for one node share a request (`gather`,
 //! protocol W13).
 
-use std::{pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use common::{
     buf::{BUF_ALIGN, Payload, ProgramBuf, SharedBuf},
@@ -25,7 +25,7 @@ use types::{
         storage::{Guard, UpdateChunks, UpdateDone, UpdateItem, UpdateReply, UpdateRequest},
     },
     status::{Detail, Outcome, Status, StatusCode},
-    timeouts::UPDATE_ATTEMPT_LIMIT,
+    timeouts::{SEND_LIMIT, UPDATE_ATTEMPT_LIMIT},
 };
 
 use crate::{requester::Requester, storage::Shared, stripe};
@@ -113,10 +113,32 @@ impl<'a> Job<'a> {
         Self::without_payload(self.layout, self.chunk, Update::Truncate { length })
     }
 
+    /// The next attempt, `age` after the first one that may have run. The head refuses it if it has
+    /// forgotten results of that time (protocol W15). That is not needed for a cancellation, or
+    /// after `SEND_LIMIT`, when only updates with a guard are repeated.
+    pub(super) fn attempt(&self, tag: UpdateTag, age: Option<Duration>) -> Attempt {
+        let age = age.filter(|age| {
+            self.update != self.cancellation().update
+                && (*age < SEND_LIMIT || self.guard == Guard::None)
+        });
+        let age_s = age.map_or(0, |age| {
+            u32::try_from(age.as_secs() + 1).unwrap_or(u32::MAX)
+        });
+        Attempt { tag, age_s }
+    }
+
     /// The chain of the chunk. This takes longer the wider the stripe of the file is.
     pub(super) fn chain(&self, map: &RoutingInfo) -> Result<ChainId, Status> {
         stripe::chain_of(map, self.layout, self.chunk.index).map(|chain| chain.id)
     }
+}
+
+/// What identifies one attempt of an update.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    pub(super) tag: UpdateTag,
+    /// See `RequestFields::age_s`.
+    pub(super) age_s: u32,
 }
 
 /// Why an attempt has not made an update (protocol W14).
@@ -164,6 +186,7 @@ impl From<Status> for NotDone {
 pub(super) struct UpdateEntry {
     item: UpdateItem,
     user: u32,
+    age_s: u32,
     payload: Option<SharedBuf>,
     until: Instant,
     trace: Option<TraceId>,
@@ -183,7 +206,7 @@ impl Entry for UpdateEntry {
     }
 
     fn goes_with(&self, first: &Self) -> bool {
-        self.user == first.user
+        (self.user, self.age_s) == (first.user, first.age_s)
     }
 
     fn is_wanted(&self) -> bool {
@@ -215,7 +238,7 @@ impl Shared {
         map: &RoutingInfo,
         chain: ChainId,
         job: &Job<'_>,
-        tag: UpdateTag,
+        attempt: Attempt,
         capability: Option<Capability>,
         deadline: Instant,
     ) -> Result<UpdateDone, NotDone> {
@@ -233,7 +256,7 @@ impl Shared {
             update: job.update,
             payload: None,
             checksum: job.checksum,
-            tag,
+            tag: attempt.tag,
             guard: job.guard,
             capability,
         };
@@ -251,7 +274,9 @@ impl Shared {
                 .await
                 .ok_or_else(Status::abandoned)??;
             let until = deadline.min(self.env.now() + UPDATE_ATTEMPT_LIMIT);
-            let result = self.send_update(map, node, item, job, until).await;
+            let result = self
+                .send_update(map, node, item, job, attempt.age_s, until)
+                .await;
             admitted.end(result.is_ok());
             result
         });
@@ -264,17 +289,19 @@ impl Shared {
         node: NodeId,
         item: UpdateItem,
         job: &Job<'_>,
+        age_s: u32,
         until: Instant,
     ) -> Result<UpdateDone, NotDone> {
         if let Some(from) = job.program() {
             let address = stripe::address_of_node(map, node).map_err(NotDone::NotRun)?;
             // In a box, because all other updates would need the memory.
-            return Box::pin(self.send_from(address, item, from, until)).await;
+            return Box::pin(self.send_from(address, item, from, age_s, until)).await;
         }
         let (done, result) = oneshot::channel();
         let entry = UpdateEntry {
             item,
             user: self.user(),
+            age_s,
             payload: job.buffer().cloned(),
             until,
             trace: trace::current_id(),
@@ -292,11 +319,13 @@ impl Shared {
         address: &str,
         item: UpdateItem,
         from: &ProgramBuf,
+        age_s: u32,
         until: Instant,
     ) -> Result<UpdateDone, NotDone> {
         let payload = Some(BulkIndex(0));
         let updates = vec![UpdateItem { payload, ..item }];
-        let (request, caller) = (UpdateRequest { updates }, self.caller_for(self.user()));
+        let (request, mut caller) = (UpdateRequest { updates }, self.caller_for(self.user()));
+        caller.fields.age_s = age_s;
         let reply = self.endpoint.call_from::<UpdateChunks>(
             address,
             &caller,
@@ -319,7 +348,8 @@ impl Shared {
     async fn request_changes(&self, node: NodeId, entries: Vec<UpdateEntry>) {
         let until = entries.iter().map(|entry| entry.until).min();
         let until = until.unwrap_or_else(|| self.env.now());
-        let (count, user) = (entries.len(), entries.first().map_or(0, |it| it.user));
+        let count = entries.len();
+        let (user, age_s) = entries.first().map_or((0, 0), |it| (it.user, it.age_s));
         let mut senders = Vec::with_capacity(count);
         let mut updates = Vec::with_capacity(count);
         let mut sources = Vec::new();
@@ -342,7 +372,8 @@ impl Shared {
                 destinations: Vec::new(),
             },
         };
-        let (map, caller) = (self.routing.current(), self.caller_for(user));
+        let (map, mut caller) = (self.routing.current(), self.caller_for(user));
+        caller.fields.age_s = age_s;
         let called = match stripe::address_of_node(&map, node) {
             Ok(address) => {
                 let hand_on = |UpdateReply { results, parts }, _| {

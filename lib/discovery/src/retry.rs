@@ -157,7 +157,8 @@ fn cause(code: StatusCode) -> Cause {
         C::TransactionConflict | C::StoreFailed | C::TransactionTooLarge => Cause::Other,
         C::BucketRefused | C::BucketUnavailable | C::InProgress | C::ChainAway => Cause::Other,
         C::Sealed | C::LayerGone => Cause::Request,
-        C::Evicted | C::Abandoned => Cause::Other,
+        C::Abandoned => Cause::Chain,
+        C::Evicted => Cause::Other,
     }
 }
 

@@ -8,6 +8,7 @@ pub mod layout;
 pub mod node;
 pub mod routing;
 pub mod routing_delta;
+pub mod served;
 pub mod setting;
 pub mod stopping;
 pub mod stored_namespace;

@@ -25,7 +25,8 @@ pub struct RequestFields {
     pub client_verifies: bool,
     /// In a read of chunks: a bit for each range whose layer is frozen (protocol LY9).
     pub frozen: Option<Box<[u64; 4]>>,
-    /// For a metadata server: the seconds since the first attempt that may have run (protocol HM3).
+    /// The seconds since the first attempt that may have run (protocol HM3). In updates of chunks
+    /// they are rounded up, and 0 says that no attempt can take effect twice (protocol W15).
     pub age_s: u32,
     /// For a metadata server: the program has ended. The request must not run any more, and only
     /// asks whether it has run (protocol HM6).

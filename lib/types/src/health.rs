@@ -61,6 +61,9 @@ kinds! {
     /// No target of a chain serves. Programs that use its files wait. If only some of the nodes
     /// that served last have returned, they wait 30 s for the others.
     ChainUnavailable = "chain-unavailable", Error;
+    /// A chain waits for a target whose disk is an old copy. That target does not serve, because it
+    /// may lack acknowledged writes.
+    ReplicaStale = "replica-stale", Error;
     /// Too few members of a group serve to decode its stripes. Programs that read its coded files
     /// wait, and then get EIO.
     GroupUnavailable = "group-unavailable", Error;

@@ -30,7 +30,7 @@ mod key;
 
 pub use self::{
     cluster::{
-        chain, claim, code, job, layout, node, routing, routing_delta, setting, stopping,
+        chain, claim, code, job, layout, node, routing, routing_delta, served, setting, stopping,
         stored_namespace, target,
     },
     encoding::{codec, extension, rare},

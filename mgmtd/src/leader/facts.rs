@@ -26,7 +26,7 @@ use types::{
     routing::RoutingInfo,
     rpc::mgmtd::{DiskSpace, SpaceReply, Waits},
     target::{PublicState, Target},
-    version::RoutingVersion,
+    version::{ChainVersion, RoutingVersion},
 };
 
 use super::{
@@ -106,6 +106,8 @@ pub(crate) struct Facts {
     /// The members of groups that do not serve, each with a target that has rebuilt its shards, if
     /// there is one.
     pub(crate) absent_members: BTreeMap<ChainId, Option<TargetId>>,
+    /// The stale targets that their chains wait for, with the chain versions on their disks.
+    pub(crate) stale: BTreeMap<TargetId, ChainVersion>,
     /// The rest of each period of maintenance.
     pub(crate) maintenance: BTreeMap<NodeId, Duration>,
     /// The removed targets that their nodes have deleted.
@@ -287,6 +289,7 @@ impl Timers {
             away: self.away.update(now, failed.map(|node| node.id)),
             deleted: leases.deleted(cluster),
             held_back: leases.held_back(now),
+            stale: leases.stale_targets(routing),
             verdicts: leases.verdicts.clone(),
             ..Facts::default()
         };

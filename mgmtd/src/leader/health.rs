@@ -7,6 +7,7 @@
 mod groups;
 mod partial;
 mod reported;
+mod stale;
 #[cfg(test)]
 mod tests;
 
@@ -62,6 +63,7 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     };
     let mut chains = judge.chains();
     judge.groups(&mut chains);
+    judge.stale_replicas();
     judge.metadata_servers();
     judge.partial_failures();
     judge.packet_loss();

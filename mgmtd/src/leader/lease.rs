@@ -43,12 +43,12 @@ use common::{
     sync::Mutex,
 };
 use types::{
-    id::NodeId,
+    id::{ChainId, NodeId},
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::mgmtd::{Heartbeat, StepDown},
     status::Status,
-    version::RoutingVersion,
+    version::{ChainVersion, RoutingVersion},
 };
 
 use self::{
@@ -73,6 +73,7 @@ mod heard;
 mod last_serving;
 mod node;
 mod patience;
+mod stale;
 #[cfg(test)]
 mod tests;
 mod verdicts;
@@ -151,11 +152,18 @@ pub(crate) struct Round {
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) observation: Observation,
+    /// See `Command::RecordServed`.
+    pub(crate) served: Vec<(ChainId, ChainVersion)>,
     /// When the plan changes next even without news.
     pub(crate) next: Option<Instant>,
 }
 
 impl Plan {
+    /// Whether there is nothing to put into the log.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.observation.is_empty() && self.served.is_empty()
+    }
+
     fn again_at(&mut self, at: Option<Instant>) {
         self.next = self.next.into_iter().chain(at).min();
     }
@@ -351,7 +359,8 @@ impl LeaseTable {
         (plan.observation.opened, plan.observation.chains) = (chains.opened, chains.changed);
         (self.awaits_heartbeat, self.needed) = (chains.awaits_heartbeat, chains.needed);
         self.steps = chains.steps;
-        self.unchanged = plan.observation.is_empty().then_some(Unchanged {
+        plan.served = chains.served;
+        self.unchanged = plan.is_empty().then_some(Unchanged {
             news: round.counts.news,
             version,
             until,

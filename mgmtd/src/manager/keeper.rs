@@ -9,7 +9,9 @@
 use std::{sync::Arc, time::Duration};
 
 use common::{env::Env, shutdown::ShutdownSignal, text::some_of};
-use types::{node::NodeStatus, status::Status, target::PublicState};
+use types::{
+    id::ChainId, node::NodeStatus, status::Status, target::PublicState, version::ChainVersion,
+};
 
 use super::Manager;
 use crate::{
@@ -49,9 +51,11 @@ pub(crate) async fn keep(
         let began = env.now();
         let (pause, wake) = match plan(&env, &manager).await {
             // A stream of news must not keep a processor busy.
-            Ok(plan) if plan.observation.is_empty() => (env.now() - began, plan.next),
+            Ok(plan) if plan.is_empty() => (env.now() - began, plan.next),
             Ok(plan) => {
-                if decide(&env, &manager, plan.observation).await {
+                if decide(&env, &manager, plan.observation).await
+                    && record_served(&env, &manager, plan.served).await
+                {
                     let nodes = manager.cluster().routing.nodes.len();
                     (
                         PAUSE_PER_NODE * u32::try_from(nodes).unwrap_or(0),
@@ -108,6 +112,9 @@ async fn plan(env: &Env, manager: &Manager) -> Result<Plan, Status> {
 
 /// Puts a decision into the log. Returns whether it was applied.
 async fn decide(env: &Env, manager: &Manager, observation: Observation) -> bool {
+    if observation.is_empty() {
+        return true;
+    }
     log(&observation);
     let chains = observation.chains.len();
     let deadline = env.now() + PROPOSAL_MAX;
@@ -125,6 +132,17 @@ async fn decide(env: &Env, manager: &Manager, observation: Observation) -> bool 
             false
         }
     }
+}
+
+/// Puts the versions that targets have stored into the log. Returns whether that was applied.
+async fn record_served(env: &Env, manager: &Manager, served: Vec<(ChainId, ChainVersion)>) -> bool {
+    if served.is_empty() {
+        return true;
+    }
+    let proposed = manager
+        .propose(Command::RecordServed(served), env.now() + PROPOSAL_MAX)
+        .await;
+    proposed.inspect_err(|error| tracing::warn!(%error, "the versions of chains may not be recorded yet; trying again")).is_ok()
 }
 
 fn log(observation: &Observation) {

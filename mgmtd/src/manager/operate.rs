@@ -105,10 +105,37 @@ impl Manager {
         deadline: Instant,
     ) -> Result<Loss, Status> {
         self.lead(|memory, cluster, _| check_settled(memory, cluster))??;
-        let action = Action::ForceLastServing {
-            chain: request.chain,
-            target: request.target,
-            loss: request.loss,
+        let ForceLastServingRequest {
+            chain,
+            target,
+            loss,
+        } = request;
+        // A member of a group keeps its own rules, because it can be rebuilt.
+        let is_stale = self.lead(|memory, cluster, _| {
+            let has_replicas = cluster
+                .routing
+                .chains
+                .get(&chain)
+                .is_some_and(|it| it.group().is_none());
+            has_replicas
+                && memory
+                    .leases
+                    .heard()
+                    .stale_version(&cluster.routing, target)
+                    .is_some()
+        })?;
+        let action = if is_stale {
+            Action::ForceStale {
+                chain,
+                target,
+                loss,
+            }
+        } else {
+            Action::ForceLastServing {
+                chain,
+                target,
+                loss,
+            }
         };
         match self.act(action, asked, deadline).await? {
             Acted::Forced(loss) => {

@@ -19,19 +19,19 @@
 use std::collections::BTreeSet;
 
 use types::{
-    chain::{Chain, ChainTable, ChainTarget},
-    id::{ChainId, ChainTableId, NodeId, TargetId},
+    chain::{Chain, ChainTarget},
+    id::{ChainId, ChainTableId, TargetId},
     node::NodeKind,
     rpc::{
         mgmtd::StepDown,
-        operator::{AddTargetReply, Loss, LossPolicy, ReplicasPolicy, RotateChainReply},
+        operator::{AddTargetReply, ReplicasPolicy, RotateChainReply},
     },
     status::StatusCode,
     target::PublicState,
 };
 
 use super::{
-    cluster::{Cluster, NEVER_SERVED},
+    cluster::Cluster,
     command::{Acted, Action, Location, Outcome, refuse},
     jobs::Leftover,
     placement::REPLICAS_MAX,
@@ -39,6 +39,7 @@ use super::{
 };
 
 mod access;
+mod force;
 mod jobs;
 mod policy;
 mod renewal;
@@ -53,10 +54,10 @@ pub(crate) use self::{
     renewal::finish_renewal,
 };
 
+pub(super) use self::force::loss;
+
 /// The most chains in one version of a table: the log entry stays below 100 KiB.
 const TABLE_CHAINS_MAX: usize = 32_768;
-/// The most losses that are remembered. Each is a catastrophe, so there are few.
-const LOSSES_MAX: usize = 1000;
 
 /// Whether an action changed the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +85,12 @@ pub(crate) fn act(cluster: &mut Cluster, action: &Action) -> Result<(Change, Act
             chain,
             target,
             loss,
-        } => force(cluster, *chain, *target, *loss),
+        } => force::any(cluster, *chain, *target, *loss),
+        Action::ForceStale {
+            chain,
+            target,
+            loss,
+        } => force::stale(cluster, *chain, *target, *loss),
         Action::Admit { key, principal } => access::admit(cluster, *key, principal, None),
         Action::AdmitLimited {
             key,
@@ -425,158 +431,4 @@ fn rotate(cluster: &mut Cluster, id: ChainId) -> Result<(Change, Acted), Outcome
         return Ok((Change::NotNeeded, acted));
     }
     Ok((Change::Made, acted))
-}
-
-fn force(
-    cluster: &mut Cluster,
-    id: ChainId,
-    target: TargetId,
-    policy: LossPolicy,
-) -> Result<(Change, Acted), Outcome> {
-    let mut chain = find_chain(cluster, id)?.clone();
-    let state = chain.state_of(target);
-    if let Some(serves) = chain.serving().next() {
-        return Err(conflict(format!(
-            "target {serves} serves chain {id}: there is nothing to force"
-        )));
-    }
-    if state.is_none() {
-        return Err(unknown(format!(
-            "target {target} does not belong to chain {id}"
-        )));
-    }
-    if state == Some(PublicState::LastServing) && cluster.left_at.contains_key(&target) {
-        return Err(conflict(format!(
-            "chain {id} was already forced to continue with target {target}, which {}: start the node of that target",
-            since(cluster, target)
-        )));
-    }
-    // Its disk may have been replaced.
-    let may_be_empty = state == Some(PublicState::LastServing);
-    if may_be_empty && !is_beyond_rebuild(cluster, &chain) {
-        return Err(conflict(format!(
-            "target {target} is one of the last targets that served chain {id}: start its node, and the chain continues with it \
-             without loss"
-        )));
-    }
-    let entry = cluster.routing.targets.get(&target);
-    if entry.is_none_or(|entry| entry.opened_on.is_none()) {
-        return Err(conflict(format!(
-            "target {target} was never opened on its node: it holds no data that chain {id} could continue with"
-        )));
-    }
-    let loss = loss(cluster, &chain, target);
-    if policy == LossPolicy::Refuse {
-        return Err(conflict(what_may_be_lost(cluster, &chain, &loss)));
-    }
-    chain.version = loss.version;
-    for member in &mut chain.targets {
-        if member.id == target {
-            member.state = PublicState::LastServing;
-        } else if member.state == PublicState::LastServing {
-            member.state = PublicState::Offline;
-        }
-    }
-    chain.targets = transition::in_order(&chain.targets);
-    replace(cluster, chain)?;
-    if may_be_empty && let Some(entry) = cluster.routing_mut().targets.get_mut(&target) {
-        // Its node then creates it on the disk that it has now.
-        entry.opened_on = None;
-    }
-    // A target that has never served does not hold everything either.
-    cluster.left_at.entry(target).or_insert(NEVER_SERVED);
-    if cluster.losses.len() >= LOSSES_MAX {
-        cluster.losses.remove(0);
-    }
-    cluster.losses.push(loss.clone());
-    Ok((Change::Made, Acted::Forced(loss)))
-}
-
-/// The record of a loss for a chain that continues with `target`.
-pub(super) fn loss(cluster: &Cluster, chain: &Chain, target: TargetId) -> Loss {
-    // A target that was forced earlier does not hold everything.
-    let last = chain.targets.iter().filter(|target| {
-        target.state == PublicState::LastServing && !cluster.left_at.contains_key(&target.id)
-    });
-    let given_up = last.filter_map(|member| {
-        let entry = cluster.routing.targets.get(&member.id)?;
-        Some((entry.id, entry.node, entry.disk))
-    });
-    let tables = cluster.routing.tables.values();
-    let naming = tables.filter(|table: &&ChainTable| table.chains.contains(&chain.id));
-    Loss {
-        chain: chain.id,
-        version: chain.version.next(),
-        target,
-        left: cluster.left_at(target),
-        given_up: given_up.collect(),
-        tables: naming.map(|table| (table.id, table.version)).collect(),
-    }
-}
-
-/// Says since when a target has lacked data.
-fn since(cluster: &Cluster, target: TargetId) -> String {
-    match cluster.left_at(target) {
-        Some(left) => format!("stopped serving at version {left}"),
-        None => "never served on its disk".to_owned(),
-    }
-}
-
-/// Explains to the operator what may be lost, before the loss is accepted.
-fn what_may_be_lost(cluster: &Cluster, chain: &Chain, loss: &Loss) -> String {
-    let target = loss.target;
-    if let Some(group) = chain.group() {
-        return format!(
-            "chain {} is a member of group {} with the code {}. It would count as complete with the shards that target {target} \
-             has now, which may be none. Stripes with fewer than {} shards on the serving members are then lost for ever, \
-             because the other members are rebuilt without them. If a disk of this group can be brought back, do that instead. \
-             To continue with target {target} anyway, use --accept-loss",
-            chain.id, group.first, group.code, group.code.data
-        );
-    }
-    let place = |(id, node, disk): &(TargetId, NodeId, _)| {
-        format!("target {id} (node {node}, disk {disk})")
-    };
-    let given_up: Vec<String> = loss.given_up.iter().map(place).collect();
-    let waits = if given_up.is_empty() {
-        format!(
-            "chain {} does not wait for any target that is known to hold every acknowledged write",
-            chain.id
-        )
-    } else {
-        format!(
-            "chain {} waits for {}: each holds every acknowledged write, so nothing is lost if one of them starts",
-            chain.id,
-            given_up.join(", ")
-        )
-    };
-    let forced = chain.targets.iter().find_map(|member| {
-        let lacks = cluster.left_at.contains_key(&member.id);
-        (lacks && member.state == PublicState::LastServing).then_some(member.id)
-    });
-    let forced = match forced {
-        Some(id) => format!(
-            ". It was forced to continue with target {id}, which {}",
-            since(cluster, id)
-        ),
-        None => String::new(),
-    };
-    let since = match loss.left {
-        Some(left) => format!(
-            "target {target} stopped serving at version {left} of chain {}, which is now at version {}: writes that were \
-             acknowledged in between may be lost",
-            chain.id, chain.version
-        ),
-        None => format!("it is unknown how much data target {target} lacks: it may be everything"),
-    };
-    let later = chain.targets.iter().filter(|other| {
-        other.state != PublicState::LastServing && cluster.left_at(other.id) > loss.left
-    });
-    let better = match later.max_by_key(|other| cluster.left_at.get(&other.id)) {
-        Some(better) => format!(". Target {} stopped later and lacks less data", better.id),
-        None => String::new(),
-    };
-    format!(
-        "{waits}{forced}. {since}{better}. To continue with target {target} anyway, use --accept-loss"
-    )
 }

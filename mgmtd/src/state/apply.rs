@@ -48,6 +48,7 @@ fn carry_out(cluster: &mut Cluster, command: &Command) -> Outcome {
             needs_failure,
         } => Ok(grant(cluster, claim, *needs_failure, next)),
         Command::Observe(observation) => Ok(observe(cluster, observation, next)),
+        Command::RecordServed(chains) => Ok(record_served(cluster, chains)),
         Command::ForgetManager(node) => forget_manager(cluster, *node, next),
         Command::TakeVersion => Ok(true),
         Command::Found { id, level } => name_cluster(cluster, *id, *level),
@@ -182,6 +183,18 @@ fn observe(cluster: &mut Cluster, seen: &Observation, next: RoutingVersion) -> b
     }
     for chain in &seen.chains {
         changed |= replace_chain(cluster, chain);
+    }
+    changed
+}
+
+fn record_served(cluster: &mut Cluster, served: &[(ChainId, ChainVersion)]) -> bool {
+    let mut changed = false;
+    for (id, version) in served {
+        let chain = cluster.routing_mut().chains.get_mut(id);
+        if let Some(chain) = chain.filter(|it| it.version == *version && it.head().is_some()) {
+            chain.record_served();
+            changed = true;
+        }
     }
     changed
 }

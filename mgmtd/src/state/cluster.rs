@@ -126,7 +126,11 @@ impl Cluster {
     }
 
     /// Replaces a chain or adds a new one, and updates what depends on the states of its targets.
-    pub(crate) fn put_chain(&mut self, new: Chain) {
+    pub(crate) fn put_chain(&mut self, mut new: Chain) {
+        // Any other target returns by a resync, so the age of its disk does not matter.
+        let complete = new.targets.iter().filter(|it| it.state.holds_everything());
+        let complete: Vec<TargetId> = complete.map(|it| it.id).collect();
+        new.retain_served(&|id| complete.contains(&id));
         let old = self.routing.chains.get(&new.id);
         let before = |id| old.and_then(|old| old.state_of(id));
         for target in &new.targets {

@@ -23,7 +23,7 @@ use types::{
     setting::SettingKey,
     status::{Status, StatusCode},
     target::Target,
-    version::{ChainTableVersion, RoutingVersion},
+    version::{ChainTableVersion, ChainVersion, RoutingVersion},
 };
 
 /// A change of the cluster's state.
@@ -87,6 +87,9 @@ pub(crate) enum Command {
     },
     /// See the request with this name.
     RaiseStoreCount(types::rpc::mgmtd::StoreCount),
+    /// All serving targets of these chains have stored these versions (protocol DU6). It needs
+    /// level 2.
+    RecordServed(Vec<(ChainId, ChainVersion)>),
 }
 
 /// A step of the scheduler (see `schedule`).
@@ -232,6 +235,13 @@ pub(crate) enum Action {
     AdmitNumbered {
         key: PublicKey,
         principal: Principal,
+    },
+    /// Like `ForceLastServing`, for a target that has served last and whose disk is an old copy
+    /// (protocol DU6). It needs level 2.
+    ForceStale {
+        chain: ChainId,
+        target: TargetId,
+        loss: LossPolicy,
     },
 }
 

@@ -44,6 +44,8 @@ pub(crate) struct Checkpointer {
     changed: Mutex<Changed>,
     /// The segments that the records of the last checkpoint may refer to.
     needed: Mutex<Vec<Arc<Segment>>>,
+    /// The store takes one write at a time.
+    writing: tokio::sync::Mutex<()>,
     /// Notified when a checkpoint is due.
     pub(crate) wake: Arc<Notify>,
 }
@@ -82,6 +84,7 @@ impl Checkpointer {
             env: env.clone(),
             changed: Mutex::default(),
             needed: Mutex::default(),
+            writing: tokio::sync::Mutex::default(),
             wake,
         }
     }
@@ -135,22 +138,55 @@ impl Checkpointer {
         let encoded = self.env.blocking(move || encode(&*store, records, start));
         let written = async {
             let (records, changes) = encoded.await?;
-            self.store.write(changes).await?;
-            Ok::<_, MetaStoreError>(records)
+            self.write(changes).await?;
+            Ok(records)
         };
-        let written = self.env.timeout(self.limit, written).await;
-        let result = written.unwrap_or_else(|_| {
-            Err(MetaStoreError {
-                action: "write",
-                path: "meta".into(),
-                reason: format!("the store did not answer within {:?}", self.limit),
-            })
-        });
         // From now on these records can rest (`state`).
-        drop(result.map_err(|error| self.health.fail(error.to_string()))?);
+        drop(self.within_limit(written).await?);
         self.hold(needed);
         log.release_before(start);
         Ok(())
+    }
+
+    /// Writes records that the log does not describe, at any time. They are durable on return.
+    pub(crate) async fn write_unlogged(
+        &self,
+        changes: Vec<RecordChange>,
+    ) -> Result<(), EngineError> {
+        self.health.check()?;
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.within_limit(self.write(changes)).await
+    }
+
+    async fn write(&self, changes: Vec<RecordChange>) -> Result<(), MetaStoreError> {
+        let _writing = self.writing.lock().await;
+        self.store.write(changes).await
+    }
+
+    /// Takes the disk out of service if the store fails or hangs.
+    async fn within_limit<T>(
+        &self,
+        work: impl Future<Output = Result<T, MetaStoreError>>,
+    ) -> Result<T, EngineError> {
+        let result = self
+            .env
+            .timeout(self.limit, work)
+            .await
+            .unwrap_or_else(|_| {
+                Err(MetaStoreError {
+                    action: "write",
+                    path: "meta".into(),
+                    reason: format!("the store did not answer within {:?}", self.limit),
+                })
+            });
+        result.map_err(|error| self.fail(&error.to_string()))
+    }
+
+    /// Takes the disk out of service, because the state of its store is unknown.
+    pub(crate) fn fail(&self, reason: &str) -> EngineError {
+        self.health.fail(reason.to_owned())
     }
 
     fn hold(&self, needed: Vec<Arc<Segment>>) {

@@ -45,6 +45,7 @@ use types::{
 
 use self::{compact::Compaction, maintain::Maintenance};
 use crate::{
+    chain_versions::ChainVersions,
     checkpoint::Checkpointer,
     chunk_meta::{Record, RecordKey, RecordValue},
     committer::{Committer, Durability, Entry, Urgency},
@@ -158,6 +159,7 @@ pub(crate) struct Inner {
     pub(crate) watched: Arc<WatchedDevice>,
     pub(crate) committer: Committer,
     pub(crate) checkpointer: Arc<Checkpointer>,
+    chain_versions: Arc<ChainVersions>,
     pub(crate) log: Log,
     pub(crate) state: Mutex<State>,
     pub(crate) slots: SlotPool,
@@ -306,6 +308,12 @@ impl Engine {
             contradictions,
         )
         .await?;
+        let chain_versions = {
+            let (own, store, checkpointer) =
+                (env.clone(), store.clone(), opened.checkpointer.clone());
+            env.blocking(move || ChainVersions::load(own, &*store, checkpointer))
+                .await?
+        };
         let committer = Committer::start(
             env,
             opened.log.clone(),
@@ -320,6 +328,7 @@ impl Engine {
             watched: opened.watched,
             committer,
             checkpointer: opened.checkpointer,
+            chain_versions: Arc::new(chain_versions),
             log: opened.log,
             state: Mutex::new(opened.state),
             slots: opened.slots,

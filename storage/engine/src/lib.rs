@@ -17,6 +17,7 @@
 
 mod allocator;
 mod blocks;
+mod chain_versions;
 mod channels;
 pub mod check;
 mod checkpoint;

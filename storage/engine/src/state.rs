@@ -25,7 +25,7 @@ use crate::{
     error::EngineError,
     group::{Position, block_count, round_up},
     slots::SlotPool,
-    stored::ChunkKey,
+    stored::{ChunkKey, StoredHead},
 };
 
 #[derive(Debug)]
@@ -237,6 +237,18 @@ impl State {
             tag: None,
             pending: None,
         }
+    }
+
+    /// When the newest version of a chunk was written, in seconds since 1970.
+    pub(crate) fn written_seconds(&self, key: ChunkKey) -> Option<u32> {
+        let entry = self.targets.get(&key.target)?.chunks.get(key.chunk)?;
+        let in_use = || {
+            self.in_use[&key]
+                .versions()
+                .map(|it| StoredHead::from(it.head).seconds)
+                .max()
+        };
+        entry.head().map(|head| head.seconds).or_else(in_use)
     }
 
     /// The slots of a chunk, each once.

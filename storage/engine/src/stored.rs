@@ -31,7 +31,7 @@ pub(crate) struct StoredHead {
     pub(crate) length: u32,
     pub(crate) checksum: Checksum,
     pub(crate) tag: Option<UpdateTag>,
-    /// Seconds since 1970. Only for people who examine a disk.
+    /// Seconds since 1970. It dates the results of old updates (protocol W15).
     pub(crate) seconds: u32,
 }
 

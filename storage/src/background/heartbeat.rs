@@ -14,10 +14,11 @@ use role::Reporter;
 use types::{
     id::{DiskIndex, TargetId},
     rpc::mgmtd::{Heartbeat, HeartbeatReply, SendHeartbeat, TargetReport},
+    served::{STALE_TARGETS, STALE_TARGETS_MAX},
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
     timeouts::HEARTBEAT_LIMIT,
-    version::{HeartbeatNumber, RoutingVersion},
+    version::{ChainVersion, HeartbeatNumber, RoutingVersion},
 };
 
 use super::{deletion, leaving};
@@ -44,6 +45,8 @@ pub(crate) struct Heartbeats {
     reports: BTreeMap<TargetId, TargetReport>,
     /// The targets whose last report was in no answered heartbeat.
     unconfirmed: BTreeSet<TargetId>,
+    /// The stale targets, with the chain versions on their disks (DU6).
+    stale: BTreeMap<TargetId, ChainVersion>,
     /// The targets that drive a resync.
     busy: BTreeSet<TargetId>,
     /// The disks that had failed at the last heartbeat.
@@ -68,6 +71,13 @@ impl Reporter for Heartbeats {
         }
         self.add_targets(heartbeat);
         self.add_resyncs(heartbeat);
+        let stale = self
+            .stale
+            .iter()
+            .take(STALE_TARGETS_MAX)
+            .map(|(id, stored)| (*id, *stored));
+        let added = heartbeat.extensions.set(&STALE_TARGETS, &stale.collect());
+        added.expect("the list is short enough");
         heartbeat.deleted = deletion::deleted(&node);
     }
 
@@ -105,6 +115,7 @@ impl Heartbeats {
             answered: None,
             reports: BTreeMap::new(),
             unconfirmed: BTreeSet::new(),
+            stale: BTreeMap::new(),
             busy: BTreeSet::new(),
             failed_disks: BTreeSet::new(),
             sized: None,
@@ -133,6 +144,10 @@ impl Heartbeats {
     /// Updates the report about a target.
     fn look_at(&mut self, id: TargetId) {
         let target = self.node.target(id);
+        match target.as_ref().and_then(|it| *it.stale.lock()) {
+            Some(stored) => self.stale.insert(id, stored),
+            None => self.stale.remove(&id),
+        };
         let Some(report) = target.as_deref().and_then(|it| report_of(&self.node, it)) else {
             // Only a heartbeat with all targets says that one is gone.
             if self.reports.remove(&id).is_some() {

@@ -1,4 +1,4 @@
-//! Updates one target whenever the map changes (protocol C5, C6): creates it on its disk, reopens
+//! Updates one target whenever the map changes (protocol C5, C6, DU6): creates it on its disk, reopens
 //! it, commits its pending versions, and publishes its view.
 //!
 //! Each target has a task of its own, so that one with many pending versions does not delay the
@@ -17,7 +17,7 @@ use types::{
     id::DiskId,
     routing::RoutingInfo,
     rpc::storage::ChannelDone,
-    status::Status,
+    status::{Status, StatusCode},
     target::{LocalState, PublicState},
     version::ChainVersion,
 };
@@ -68,9 +68,16 @@ pub(crate) async fn run(node: Arc<Node>, target: Arc<Target>, mut end: ShutdownS
 }
 
 /// What `apply` uses of a map. Most maps change nothing of that.
-fn concerns(target: &Target, map: &RoutingInfo) -> Option<(ChainVersion, Option<DiskId>)> {
+fn concerns(
+    target: &Target,
+    map: &RoutingInfo,
+) -> Option<(ChainVersion, Option<ChainVersion>, Option<DiskId>)> {
     let (chain, entry) = (map.chains.get(&target.chain)?, map.targets.get(&target.id)?);
-    Some((chain.version, entry.opened_on))
+    Some((
+        chain.version,
+        chain.served_by(target.id).ok().flatten(),
+        entry.opened_on,
+    ))
 }
 
 /// Takes all steps that the map requires.
@@ -101,17 +108,8 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
         }
         let engine = target.disk.engine()?;
         let is_there = engine.targets().contains(&target.id);
-        // The target was opened on another disk since, so the data here are old.
-        let elsewhere = entry.opened_on.is_some() && entry.opened_on != target.disk.id;
-        if (!is_there || elsewhere) && !may_create(entry.opened_on.is_some(), public) {
-            tracing::error!(
-                target = target.id.0,
-                disk = target.disk.index.0,
-                ?public,
-                is_there,
-                opened_on = ?entry.opened_on,
-                "this target is lost: the cluster relies on its data, which is not on this disk"
-            );
+        if is_lost(target, entry, public, is_there) || is_there && is_stale(target, engine, &chain)?
+        {
             if publish(node, target, view.local, next(LocalState::Offline)) {
                 return Ok(());
             }
@@ -128,6 +126,9 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
         }
         match next_step(target, &view, &chain) {
             Step::Stay => {
+                if (view.local, public) == (LocalState::UpToDate, PublicState::Serving) {
+                    engine.store_chain_version(target.id, chain.version).await?;
+                }
                 if publish(node, target, view.local, next(view.local)) {
                     return Ok(());
                 }
@@ -142,11 +143,62 @@ async fn apply(node: &Node, target: &Target, map: &RoutingInfo) -> Result<(), St
             Step::Settle => {
                 // The old view stays until all pending versions are committed. Until then the
                 // target answers no requests.
+                engine.store_chain_version(target.id, chain.version).await?;
                 settle_all(node, target, engine, chain.version).await?;
                 publish(node, target, view.local, next(LocalState::UpToDate));
             }
         }
     }
+}
+
+/// Whether the cluster relies on data of the target that is not on its disk.
+fn is_lost(
+    target: &Target,
+    entry: &types::target::Target,
+    public: PublicState,
+    is_there: bool,
+) -> bool {
+    // The target was opened on another disk since, so the data here are old.
+    let elsewhere = entry.opened_on.is_some() && entry.opened_on != target.disk.id;
+    let is_lost = (!is_there || elsewhere) && !may_create(entry.opened_on.is_some(), public);
+    if is_lost {
+        tracing::error!(
+            target = target.id.0,
+            disk = target.disk.index.0,
+            ?public,
+            is_there,
+            opened_on = ?entry.opened_on,
+            "this target is lost: the cluster relies on its data, which is not on this disk"
+        );
+    }
+    is_lost
+}
+
+/// Whether the disk is older than the version in which the target is known to have served (DU6).
+/// The next heartbeat reports a change.
+fn is_stale(target: &Target, engine: &Engine, chain: &Chain) -> Result<bool, Status> {
+    let served = chain.served_by(target.id).map_err(|error| {
+        Status::new(
+            StatusCode::Malformed,
+            format!("chain {} in the map is damaged: {error}", chain.id),
+        )
+    })?;
+    let stored = engine.chain_version(target.id);
+    let stale = (Some(stored) < served).then_some(stored);
+    if std::mem::replace(&mut *target.stale.lock(), stale) != stale {
+        target.note_change();
+        if let Some(served) = served.filter(|_| stale.is_some()) {
+            target.is_offered.store(false, Ordering::SeqCst);
+            tracing::error!(
+                target = target.id.0,
+                disk = target.disk.index.0,
+                stored = stored.0,
+                served = served.0,
+                "this target is stale: its disk is an old copy, and serves only after a resync; see `penstock status`"
+            );
+        }
+    }
+    Ok(stale.is_some())
 }
 
 /// The step of a target that is on its disk, from its view to this chain.
@@ -271,8 +323,11 @@ fn believe(node: &Node, target: &Target, page: &[ChunkMeta]) {
 /// Records the updates as done that the disk's table of channels lists.
 fn believe_channels(node: &Node, target: &Target, engine: &Engine) -> Result<(), Status> {
     let channels = engine.channels(target.id)?;
-    let now = node.env.now();
+    let (forgotten, now) = (engine.forgotten_age(target.id)?, node.env.now());
     let mut dedup = target.dedup.lock();
+    if let Some(age) = forgotten {
+        dedup.note_forgotten(age, now);
+    }
     for ChannelDone { tag, chunk, done } in channels {
         dedup.record(tag, chunk, done, now);
     }

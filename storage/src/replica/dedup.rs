@@ -4,7 +4,8 @@
 //! A channel has one update under way. Every replica keeps the table: the head fills it when it
 //! admits updates, the others when they commit them, and all of them read the tags of the chunk
 //! records when they open. So a promoted or restarted head still knows the results. The table is
-//! bounded by age and by length.
+//! bounded by age and by length. It knows the age of the newest result that it has forgotten, so
+//! that an older retry is refused instead of running again (protocol W15).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -60,9 +61,25 @@ struct Entry {
     touched: Instant,
 }
 
+/// The newest result that was forgotten.
+#[derive(Clone, Copy, Debug)]
+struct Forgotten {
+    /// It was at least `age` old at this time. A result can be older than this process.
+    noted: Instant,
+    age: Duration,
+}
+
+impl Forgotten {
+    fn age_at(self, now: Instant) -> Duration {
+        self.age + now.saturating_duration_since(self.noted)
+    }
+}
+
 /// The channels of one target.
 #[derive(Debug)]
 pub(crate) struct DedupTable {
+    /// What was forgotten of the clients of one key, or of any client (`None`).
+    forgotten: BTreeMap<Option<u128>, Forgotten>,
     entries: BTreeMap<(ClientId, ChannelId), Entry>,
     sweep_at: usize,
 }
@@ -70,6 +87,7 @@ pub(crate) struct DedupTable {
 impl Default for DedupTable {
     fn default() -> Self {
         Self {
+            forgotten: BTreeMap::new(),
             entries: BTreeMap::new(),
             sweep_at: SWEEP_LENGTH_MIN,
         }
@@ -95,6 +113,24 @@ impl DedupTable {
         }
         self.put(tag, chunk, State::Running, now);
         Arrival::Run
+    }
+
+    /// Whether a retry may have run without a trace in this table. Its first attempt was sent `age`
+    /// before the retry.
+    pub(crate) fn may_have_forgotten(&self, tag: UpdateTag, age: Duration, now: Instant) -> bool {
+        let keys = [None, Some(tag.client.key_part())];
+        let mut forgotten = keys.iter().filter_map(|key| self.forgotten.get(key));
+        // The retry itself may have waited in its connection.
+        forgotten.any(|it| it.age_at(now) <= age + STALL_MAX)
+            && self
+                .entries
+                .get(&(tag.client, tag.channel))
+                .is_none_or(|entry| entry.seq < tag.seq)
+    }
+
+    /// Results that are at least this old may be missing, because the disk has forgotten them.
+    pub(crate) fn note_forgotten(&mut self, age: Duration, now: Instant) {
+        note(&mut self.forgotten, None, age, now);
     }
 
     /// The run that `begin` allowed has ended. `done` is `None` when its result is not known.
@@ -181,9 +217,14 @@ impl DedupTable {
     /// Removes old entries, and the older half when that is not enough. The next cleanup runs when
     /// the table has doubled, so that the cost per update stays constant.
     fn sweep(&mut self, now: Instant) {
-        let running = |entry: &Entry| matches!(entry.state, State::Running);
-        self.entries
-            .retain(|_, e| running(e) || now.duration_since(e.touched) < ENTRY_AGE_MAX);
+        self.forget(None, ENTRY_AGE_MAX, now);
+        // Few keys can have had so many entries within this time.
+        let old = self.forgotten.extract_if(.., |key, it| {
+            key.is_some() && it.age_at(now) >= ENTRY_AGE_MAX
+        });
+        if let Some(age) = old.map(|(_, it)| it.age_at(now)).min() {
+            self.note_forgotten(age, now);
+        }
         if self.entries.len() >= ENTRIES_MAX {
             let largest = self.largest_key();
             let counts = |client: &ClientId| largest.is_none_or(|key| key == client.key_part());
@@ -194,14 +235,25 @@ impl DedupTable {
             let mut ages: Vec<Instant> = counted.map(|(_, e)| e.touched).collect();
             ages.sort_unstable();
             let median = ages[ages.len() / 2];
-            self.entries
-                .retain(|(client, _), e| running(e) || !counts(client) || e.touched > median);
+            self.forget(largest, now.duration_since(median), now);
         }
         self.sweep_at = (self.entries.len() * 2).clamp(SWEEP_LENGTH_MIN, ENTRIES_MAX);
     }
 
+    /// Removes the entries that are at least this old: those of the clients of one key, or all.
+    fn forget(&mut self, key: Option<u128>, age: Duration, now: Instant) {
+        let old = self.entries.extract_if(.., |(client, _), entry| {
+            !matches!(entry.state, State::Running)
+                && key.is_none_or(|key| key == client.key_part())
+                && now.duration_since(entry.touched) >= age
+        });
+        if let Some(newest) = old.map(|(_, entry)| entry.touched).max() {
+            note(&mut self.forgotten, key, now.duration_since(newest), now);
+        }
+    }
+
     /// The key whose clients have the most entries, if that is a quarter of all or more. Then only
-    /// they lose entries. Otherwise a client could make the updates of others run twice.
+    /// they lose entries. Otherwise a client could make the retries of others fail.
     fn largest_key(&self) -> Option<u128> {
         let mut counts: BTreeMap<u128, usize> = BTreeMap::new();
         for (client, _) in self.entries.keys() {
@@ -210,6 +262,18 @@ impl DedupTable {
         let (key, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
         (count >= ENTRIES_MAX / 4).then_some(key)
     }
+}
+
+fn note(
+    forgotten: &mut BTreeMap<Option<u128>, Forgotten>,
+    key: Option<u128>,
+    age: Duration,
+    now: Instant,
+) {
+    let age = forgotten
+        .get(&key)
+        .map_or(age, |it| it.age_at(now).min(age));
+    forgotten.insert(key, Forgotten { noted: now, age });
 }
 
 #[cfg(test)]
@@ -288,6 +352,29 @@ mod tests {
         }
         assert!(table.entries.len() <= ENTRIES_MAX);
         assert_eq!(table.done(tag(0, 5)), Some(done(3)));
+        assert!(!table.may_have_forgotten(tag(1, 1), SEND_LIMIT, now + Duration::from_secs(1)));
+    }
+
+    /// Checks protocol W15.
+    #[tokio::test]
+    async fn each_retry_is_answered_or_known_to_be_too_old() {
+        let (mut table, start) = (DedupTable::default(), now());
+        let of = |n: u32| UpdateTag {
+            client: ClientId(u128::from(n % 8) << 64 | u128::from(n)),
+            ..tag(0, 1)
+        };
+        let (count, step) = (200_000, Duration::from_millis(10));
+        for n in 0..count {
+            table.record(of(n), chunk(0), done(1), start + step * n);
+        }
+        let end = start + step * count;
+        for n in 0..count {
+            let is_too_old = table.may_have_forgotten(of(n), step * (count - n), end);
+            assert_eq!(is_too_old, table.done(of(n)).is_none(), "{n}");
+        }
+        assert!(table.done(of(0)).is_none());
+        // An update that has never arrived runs, if it is younger than all that was forgotten.
+        assert!(!table.may_have_forgotten(of(count), Duration::from_secs(600), end));
     }
 
     #[tokio::test]

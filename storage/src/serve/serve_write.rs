@@ -1,6 +1,6 @@
 //! Runs a client's update at the head (protocol W1 to W3).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use common::{
     buf::SharedBuf,
@@ -31,6 +31,7 @@ use crate::{
 };
 
 /// Runs one update of a client. Returns when it is durable and committed on every serving replica.
+/// A retry has the `age` of its first attempt that may have run.
 ///
 /// # Errors
 /// `Status::outcome` says whether the update may have run. If so, a retry with the same tag finds
@@ -40,9 +41,10 @@ pub(crate) async fn update(
     item: UpdateItem,
     payload: Option<SharedBuf>,
     sharer: Sharer,
+    age: Option<Duration>,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
-    let result = admit(node, item, payload, sharer, deadline).await;
+    let result = admit(node, item, payload, sharer, age, deadline).await;
     metrics::updated(result.as_ref().err().map(|status| status.code));
     result
 }
@@ -52,6 +54,7 @@ async fn admit(
     mut item: UpdateItem,
     payload: Option<SharedBuf>,
     sharer: Sharer,
+    age: Option<Duration>,
     deadline: Instant,
 ) -> Result<UpdateDone, Status> {
     if node.env.makes_mistake(Mistake::ForgetChannels) {
@@ -77,8 +80,7 @@ async fn admit(
         .forward_budget
         .take(view.behind(target.id), bytes, sharer)?;
     let (tag, chunk) = (item.tag, item.chunk);
-    let admission = target.dedup.lock().begin(tag, chunk, node.env.now());
-    match admission {
+    match begin(&target, &item, age, node.env.now())? {
         Arrival::Answer(done) => return Ok(done),
         Arrival::Refused(status) => return Err(status),
         Arrival::Busy => {
@@ -117,6 +119,28 @@ async fn admit(
     target.dedup.lock().record(tag, chunk, done.clone(), now);
     drop(admitted);
     Ok(done)
+}
+
+/// Looks up an update that has arrived in the table of channels.
+///
+/// # Errors
+/// `Abandoned` for a retry whose result the chain may have forgotten (W15).
+fn begin(
+    target: &Target,
+    item: &UpdateItem,
+    age: Option<Duration>,
+    now: Instant,
+) -> Result<Arrival, Status> {
+    let mut dedup = target.dedup.lock();
+    if let Some(age) = age.filter(|age| dedup.may_have_forgotten(item.tag, *age, now)) {
+        let why = format!(
+            "chain {} does not remember the results of {} s ago, so it cannot tell whether this update has run; check the file and write it again",
+            target.chain,
+            age.as_secs()
+        );
+        return Err(Status::new(StatusCode::Abandoned, why).unknown());
+    }
+    Ok(dedup.begin(item.tag, item.chunk, now))
 }
 
 /// Removes a chunk of a file that is gone. That can be repeated, so it needs no tag.

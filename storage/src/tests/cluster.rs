@@ -94,6 +94,8 @@ pub(crate) struct Cluster {
     map: Mutex<RoutingInfo>,
     endpoint: Endpoint,
     next_seq: std::sync::atomic::AtomicU64,
+    /// The age that requests state.
+    pub(crate) age_s: Mutex<u32>,
     capacities: Vec<u64>,
     limits: ResyncLimits,
 }
@@ -149,6 +151,7 @@ impl Cluster {
         let cluster = Self {
             endpoint: endpoint(&env, &network),
             dir: tempfile::tempdir().unwrap(),
+            age_s: Mutex::default(),
             capacities: capacities.to_vec(),
             limits,
             nodes: Mutex::default(),
@@ -341,6 +344,20 @@ impl Cluster {
         target.opened_on = Some(DiskId(DISK.0 + 1));
     }
 
+    /// The managers record that all serving targets have stored the present version (DU6).
+    pub(crate) async fn record_served(&self) {
+        for id in self.serving() {
+            self.wait_chain(id).await;
+            assert_eq!(self.engine(id).chain_version(TargetId(id)), self.version());
+        }
+        self.map
+            .lock()
+            .chains
+            .get_mut(&CHAIN)
+            .unwrap()
+            .record_served();
+    }
+
     /// An operator removes target `id`. The next version of the chain does not contain it.
     pub(crate) fn remove_target(&self, id: u64) {
         self.map.lock().targets.remove(&TargetId(id));
@@ -370,13 +387,22 @@ impl Cluster {
                 state,
             })
             .collect();
-        let chain = Chain {
+        let mut chain = Chain {
             id: CHAIN,
             version,
             targets,
             preferred: vec![],
-            rare: Rare::NONE,
+            rare: map
+                .chains
+                .get(&CHAIN)
+                .map_or(Rare::NONE, |it| it.rare.clone()),
         };
+        let states = chain.clone();
+        chain.retain_served(&|id| {
+            states
+                .state_of(id)
+                .is_some_and(PublicState::holds_everything)
+        });
         map.chains.insert(CHAIN, chain);
     }
 
@@ -489,7 +515,10 @@ impl Cluster {
             request: RequestId(1),
             identity: Identity::root(),
             grant: None,
-            fields: RequestFields::default(),
+            fields: RequestFields {
+                age_s: *self.age_s.lock(),
+                ..RequestFields::default()
+            },
         }
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use types::{
     checksum::Checksum,
     chunk::{ChunkId, Update, UpdateTag},
-    id::TargetId,
-    rpc::storage::{Guard, ReadMode, UpdateItem},
+    id::{ClientId, TargetId},
+    rpc::storage::{ChannelDone, Guard, ReadMode, UpdateItem},
     status::{Outcome, StatusCode},
     target::LocalState,
     version::ChunkVersion,
@@ -586,4 +586,43 @@ async fn a_node_that_knows_an_older_map_catches_up() {
     let done = write.await.unwrap();
     assert_eq!(done.commit_version, ChunkVersion(1));
     assert!(cluster.node(1).node.target_of(CHAIN).is_ok());
+}
+
+/// Checks protocol W15.
+#[tokio::test]
+async fn a_retry_whose_result_the_disk_has_forgotten_is_refused() {
+    let cluster = Cluster::start(1).await;
+    let item = || cluster.write_item(chunk(0), 0, b"once", tag(0, 1));
+    let done = cluster.update(1, item(), b"once", LONG).await.unwrap();
+    cluster.write(1, chunk(0), 0, b"then").await.unwrap();
+    let other = |channel| ChannelDone {
+        tag: UpdateTag {
+            client: ClientId(7),
+            ..tag(channel, 1)
+        },
+        chunk: chunk(0),
+        done: done.clone(),
+    };
+    let others = Vec::from_iter((0..33_000).map(other));
+    cluster
+        .engine(1)
+        .adopt_channels(TargetId(1), &others)
+        .await
+        .unwrap();
+    cluster.kill(1).await;
+    cluster.set_chain(&[(1, LastServing)]);
+    cluster.start_node(1).await;
+    cluster.wait_local(1, LocalState::Online).await;
+    cluster.set_chain(&[(1, Serving)]);
+    cluster.wait_local(1, LocalState::UpToDate).await;
+    *cluster.age_s.lock() = 60;
+    let refusal = cluster.update(1, item(), b"once", LONG).await.unwrap_err();
+    assert_eq!(
+        (refusal.code, refusal.outcome),
+        (StatusCode::Abandoned, Outcome::Unknown)
+    );
+    let read = cluster.read(1, chunk(0), ReadMode::Linearizable).await;
+    assert_eq!(read.unwrap().0, b"then");
+    *cluster.age_s.lock() = 0;
+    cluster.write(1, chunk(0), 0, b"more").await.unwrap();
 }

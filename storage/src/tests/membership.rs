@@ -185,3 +185,61 @@ async fn a_target_steps_down_unless_the_request_is_old_or_it_is_alone() {
     });
     assert_eq!(cluster.view(2).local, LocalState::UpToDate);
 }
+
+/// Checks protocol DU6.
+#[tokio::test]
+async fn an_old_copy_of_a_disk_returns_only_by_a_resync() {
+    let cluster = Cluster::start(2).await;
+    cluster.write(1, chunk(0), 0, b"old").await.unwrap();
+    cluster.kill(2).await;
+    let (dir, copy) = (cluster.disk_dir(2), cluster.disk_dir(9));
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([&dir, &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    cluster.set_chain(&[(1, Serving), (2, Offline)]);
+    cluster.start_node(2).await;
+    cluster.wait_local(2, LocalState::Online).await;
+    cluster.set_chain(&[(1, Serving), (2, Syncing)]);
+    cluster.wait_local(2, LocalState::UpToDate).await;
+    cluster.set_chain(&[(1, Serving), (2, Serving)]);
+    cluster.record_served().await;
+    cluster.write(1, chunk(0), 0, b"new").await.unwrap();
+
+    cluster.kill(2).await;
+    cluster.lose_disk(2);
+    std::fs::rename(copy, dir).unwrap();
+    cluster.start_node(2).await;
+    for state in [Serving, LastServing] {
+        cluster.set_chain_at(&[(1, state), (2, state)], &[2]);
+        cluster.wait_chain(2).await;
+        assert_eq!(*cluster.target(2).stale.lock(), Some(ChainVersion(1)));
+        assert_eq!(cluster.view(2).local, LocalState::Offline);
+    }
+    cluster.set_chain(&[(1, Serving), (2, Offline)]);
+    cluster.wait_local(2, LocalState::Online).await;
+    cluster.set_chain(&[(1, Serving), (2, Syncing)]);
+    cluster.wait_local(2, LocalState::UpToDate).await;
+    assert_eq!(*cluster.target(2).stale.lock(), None);
+    assert_eq!(cluster.contents(1), cluster.contents(2));
+}
+
+/// Checks protocol DU6.
+#[tokio::test]
+async fn a_target_that_dies_before_it_has_stored_a_version_is_not_stale() {
+    let cluster = Cluster::start(1).await;
+    cluster.record_served().await;
+    cluster.kill(1).await;
+    for state in [LastServing, Serving, LastServing] {
+        cluster.set_chain(&[(1, state)]);
+    }
+    cluster.start_node(1).await;
+    cluster.wait_local(1, LocalState::Online).await;
+    assert_eq!(
+        cluster.engine(1).chain_version(TargetId(1)),
+        ChainVersion(1)
+    );
+    cluster.set_chain(&[(1, Serving)]);
+    cluster.record_served().await;
+}

@@ -37,7 +37,7 @@ pub struct ChainTarget {
 pub struct Chain {
     /// Its identity.
     pub id: ChainId,
-    /// Increases by one with each change of the fields below.
+    /// Increases by one with each change of the fields below, except the record of `served`.
     pub version: ChainVersion,
     /// Sorted by state (`PublicState::ALL`), head first.
     pub targets: Vec<ChainTarget>,

@@ -32,8 +32,7 @@ impl fmt::Display for Release {
 }
 
 /// The numbers of the tags that this release knows, as in `docs/internals/format/extensions.md`.
-/// All that the first release needs is an ordinary field.
-const KNOWN: &[u16] = &[];
+const KNOWN: &[u16] = &[1, 2];
 
 /// Names an extension whose value is a `T`.
 #[derive(Debug)]

@@ -12,8 +12,10 @@ use types::{
     id::{ChainId, DiskId, NodeId, TargetId},
     routing::RoutingInfo,
     rpc::mgmtd::StepDown,
+    served::SERVED_LEVEL,
     target::{LocalState, PublicState},
     timeouts::HEARTBEAT_INTERVAL,
+    version::ChainVersion,
 };
 
 use super::heard::Heard;
@@ -22,6 +24,8 @@ use crate::state::{cluster::Cluster, transition};
 /// The most chains that change in one log entry: the entry stays below 100 KiB, and the next one
 /// follows at once.
 const CHAINS_PER_ENTRY: usize = 1000;
+/// The most chains whose versions one log entry records. It stays below 100 KiB too.
+const SERVED_PER_ENTRY: usize = 8192;
 /// The most resyncs that start together on one node, as sender or as receiver (protocol S7).
 pub(super) const STARTS_MAX: usize = 32;
 /// A resync counts as starting for this long. So one that takes hours does not keep others waiting
@@ -32,6 +36,8 @@ pub(super) const START_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct ChainPlan {
     pub(super) changed: Vec<Chain>,
+    /// The chains that stay as they are, and whose versions are to be recorded (DU6).
+    pub(super) served: Vec<(ChainId, ChainVersion)>,
     pub(super) opened: Vec<(TargetId, DiskId)>,
     /// The failed nodes of which a target leaves service now.
     pub(super) leaving: BTreeSet<NodeId>,
@@ -163,6 +169,12 @@ impl Planner<'_> {
             self.plan.changed.push(new);
         } else {
             self.ask_to_step_down(chain);
+            if self.cluster.level >= SERVED_LEVEL
+                && self.plan.served.len() < SERVED_PER_ENTRY
+                && self.heard.has_new_served(self.routing(), chain)
+            {
+                self.plan.served.push((chain.id, chain.version));
+            }
         }
     }
 
@@ -244,7 +256,12 @@ impl Planner<'_> {
         states: &[(TargetId, LocalState)],
     ) -> Option<Instant> {
         let members = chain.targets.iter().zip(states);
-        let set = members.filter(|(member, _)| member.state == PublicState::LastServing);
+        let (heard, routing) = (self.heard, &*self.cluster.routing);
+        // A stale target is not going to be opened (DU6).
+        let set = members.filter(|(member, _)| {
+            member.state == PublicState::LastServing
+                && heard.stale_version(routing, member.id).is_none()
+        });
         // A node that has returned in time still has to open and merge its target (DU4).
         let is_opening = set.clone().any(|(member, (_, local))| {
             !local.is_alive()

@@ -11,6 +11,7 @@ use types::{
     id::{BootId, TargetId},
     routing::RoutingInfo,
     rpc::mgmtd::{DiskReport, Heartbeat, ResyncReport, TargetReport},
+    served::STALE_TARGETS,
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
     version::{ChainVersion, HeartbeatNumber, ReplicaRank, RoutingVersion},
@@ -35,6 +36,9 @@ pub(super) struct NodeLease {
     pub(super) map: RoutingVersion,
     pub(super) disks: Arc<[DiskReport]>,
     pub(super) targets: Arc<BTreeMap<TargetId, Known>>,
+    /// Its stale targets, with the chain versions on their disks (DU6). `None` if the node stores
+    /// no versions.
+    pub(super) stale: Option<Arc<[(TargetId, ChainVersion)]>>,
     /// Whether `targets` has all that this start of the node has reported.
     is_complete: bool,
     /// The removed targets that it has deleted.
@@ -91,6 +95,7 @@ impl NodeLease {
             map: RoutingVersion(0),
             disks: Arc::default(),
             targets: Arc::default(),
+            stale: None,
             is_complete: false,
             deleted: Vec::new(),
             resyncs: Vec::new(),
@@ -127,6 +132,15 @@ impl NodeLease {
         let ids = |disks: &[DiskReport]| disks.iter().map(|it| it.id).collect::<Vec<_>>();
         let mut news = ids(&self.disks) != ids(&heartbeat.disks);
         self.disks = heartbeat.disks.as_slice().into();
+        // A node whose list is damaged counts as one that stores no versions.
+        let stale = heartbeat
+            .extensions
+            .get(&STALE_TARGETS)
+            .ok()
+            .flatten()
+            .map(Arc::from);
+        news |= self.stale != stale;
+        self.stale = stale;
         self.resyncs.clone_from(&heartbeat.resyncs);
         self.deleted.clone_from(&heartbeat.deleted);
         if heartbeat.changes_since.is_none() {
@@ -161,6 +175,7 @@ impl NodeLease {
 
     fn forget_reports(&mut self) {
         self.targets = Arc::default();
+        self.stale = None;
         self.is_complete = false;
         self.resyncs.clear();
     }

@@ -3,6 +3,7 @@
 mod claims;
 mod overload;
 mod partial;
+mod stale;
 mod world;
 
 use std::sync::Arc;

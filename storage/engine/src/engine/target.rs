@@ -3,6 +3,7 @@
 use types::{
     chunk::ChunkId,
     id::{ChainId, TargetId},
+    version::ChainVersion,
 };
 
 use super::{ChunkKey, Engine, NewRecord};
@@ -27,6 +28,27 @@ impl Engine {
     pub fn chain_of(&self, target: TargetId) -> Option<ChainId> {
         let state = self.inner.state.lock();
         state.targets.get(&target).map(|target| target.chain)
+    }
+
+    /// The last version of its chain in which a target has served on this disk; 0 if none is stored.
+    pub fn chain_version(&self, target: TargetId) -> ChainVersion {
+        self.inner
+            .chain_versions
+            .get(target)
+            .unwrap_or(ChainVersion(0))
+    }
+
+    /// Raises `chain_version`, durably. This works also when the disk is full.
+    ///
+    /// # Errors
+    /// `UnknownTarget`, `Failed`.
+    pub async fn store_chain_version(
+        &self,
+        target: TargetId,
+        version: ChainVersion,
+    ) -> Result<(), EngineError> {
+        self.inner.state.lock().target(target)?;
+        self.inner.chain_versions.set(target, Some(version)).await
     }
 
     /// The number of chunk records of a target, including version floors; 0 for a target that is
@@ -75,6 +97,7 @@ impl Engine {
             Some(state) => state.removing = true,
             None => return Err(EngineError::UnknownTarget { target }),
         }
+        self.inner.chain_versions.set(target, None).await?;
         while self.remove_page(target) {
             self.sync().await?;
         }

@@ -63,7 +63,10 @@ fn broken_steps(old: &Chain, new: &Chain, next: bool) -> Vec<&'static str> {
     if new.version < old.version {
         broken.push("a chain version went back");
     }
-    if new.version == old.version && new != old {
+    // The record of DU6 follows the version that it names.
+    let mut recorded = old.clone();
+    recorded.record_served();
+    if new.version == old.version && new != old && *new != recorded {
         broken.push("a chain changed without a new version");
     }
     let (before, after) = (ids(old), ids(new));

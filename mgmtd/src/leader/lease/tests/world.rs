@@ -216,10 +216,11 @@ impl World {
     pub(super) fn decide(&mut self) -> usize {
         for entries in 0..10 {
             let plan = self.plan();
-            if plan.observation.is_empty() {
+            if plan.is_empty() {
                 return entries;
             }
             apply(&mut self.cluster, &Command::Observe(plan.observation));
+            apply(&mut self.cluster, &Command::RecordServed(plan.served));
             self.cluster.check().unwrap();
             self.table.decided();
         }
