@@ -51,6 +51,10 @@ impl Device for Hollow {
             .set_len(bytes)
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.0.truncate(id, bytes).await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.0.remove(id).await
     }

@@ -6,6 +6,8 @@
 //! Invariant: `by_free` of a class contains exactly its groups with a free slot, and `used_bytes`
 //! is the sum over all slots in use. `check` verifies both.
 
+mod tails;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +17,8 @@ use std::{
 use common::env::Instant;
 
 use crate::group::{GROUP_SLOTS_MAX, GROUP_SLOTS_MIN, GroupId, Position, SizeClass, SlotIndex};
+
+pub(crate) use self::tails::Tails;
 
 /// An empty group is kept for the next chunk of its class if its file is not larger than this. This
 /// saves creating a file and wastes little space.

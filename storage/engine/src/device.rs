@@ -110,6 +110,10 @@ pub trait Device: Debug + Send + Sync + 'static {
     /// new bytes is undefined. Durable after the next `sync`.
     async fn reserve(&self, id: FileId, bytes: u64) -> io::Result<()>;
 
+    /// Shortens a file to `bytes`, and gives the rest back to the file system. No write may reach
+    /// beyond that length. Durable after the next `sync` at the latest.
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()>;
+
     /// Deletes a file.
     async fn remove(&self, id: FileId) -> io::Result<()>;
 

@@ -15,6 +15,7 @@ mod fold;
 mod maintain;
 pub(crate) mod read;
 mod scrub;
+mod shrink;
 mod target;
 mod update;
 
@@ -43,7 +44,7 @@ use types::{
     version::{ChainVersion, ChunkVersion},
 };
 
-use self::{compact::Compaction, maintain::Maintenance};
+use self::{compact::Compaction, maintain::Maintenance, shrink::Shrinking};
 use crate::{
     chain_versions::ChainVersions,
     checkpoint::Checkpointer,
@@ -180,6 +181,7 @@ pub(crate) struct Inner {
     /// Bytes of the file system that are reserved for records.
     reserve_bytes: u64,
     pub(crate) compaction: Compaction,
+    shrinking: Shrinking,
     maintenance: OnceLock<Maintenance>,
     /// The last field: the directory must remain locked until everything above has been dropped.
     dir: Option<DataDir>,
@@ -342,6 +344,7 @@ impl Engine {
             wake,
             reserve_bytes: opened.reserve_bytes,
             compaction: Compaction::default(),
+            shrinking: Shrinking::default(),
             maintenance: OnceLock::new(),
             dir,
         });
@@ -470,6 +473,10 @@ impl Engine {
     pub async fn measure_space(&self) {
         if let Err(error) = self.inner.slots.measure(self.inner.env.now()).await {
             tracing::debug!(%error, "cannot determine the free space of a disk");
+        }
+        // Otherwise the disk would be reported as full until the next update arrives.
+        for (class, purpose) in self.inner.slots.unmet() {
+            self.inner.shrink_for(class, purpose).await;
         }
     }
 

@@ -8,6 +8,8 @@
 //! exception are blocks that every version in the slot has in the log (`fold`). So bytes that can
 //! be read are never overwritten.
 
+mod shrinking;
+
 use std::{
     collections::BTreeSet,
     fmt, io,
@@ -220,6 +222,8 @@ struct Allocation {
     last_bytes: Option<u64>,
     /// Less than a quarter of the file system was free then. Other programs may need its space.
     is_short: bool,
+    /// How often a file was cut.
+    cuts: u64,
     /// Set after a failure and at shutdown. From then on, slots that are free in memory may still
     /// be in use on disk.
     frozen: bool,
@@ -269,6 +273,7 @@ impl SlotPool {
                 overdrawn: None,
                 last_bytes: None,
                 is_short: false,
+                cuts: 0,
                 frozen: false,
             }),
             limits,
@@ -508,11 +513,19 @@ impl SlotPool {
 
     /// Makes the data of a group and the size of its file durable.
     pub(crate) async fn sync(&self, group: GroupId) -> Result<(), EngineError> {
-        let file_bytes = self.0.allocation.lock().allocator.file_bytes(group);
+        let (file_bytes, cuts) = {
+            let allocation = self.0.allocation.lock();
+            (allocation.allocator.file_bytes(group), allocation.cuts)
+        };
         let synced = self.0.device.sync(group.into()).await;
         synced.map_err(|error| self.0.health.fail(format!("cannot sync a group: {error}")))?;
-        let allocator = &mut self.0.allocation.lock().allocator;
-        allocator.set_durable_bytes(group, file_bytes.unwrap_or(0));
+        let mut allocation = self.0.allocation.lock();
+        // The file may have been cut meanwhile, and have grown again after the sync.
+        if allocation.cuts == cuts {
+            allocation
+                .allocator
+                .set_durable_bytes(group, file_bytes.unwrap_or(0));
+        }
         Ok(())
     }
 

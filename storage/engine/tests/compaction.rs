@@ -77,6 +77,10 @@ impl Device for SlowDevice {
         self.inner.reserve(id, bytes).await
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.inner.truncate(id, bytes).await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.inner.remove(id).await
     }

@@ -112,6 +112,10 @@ impl Device for FailsOnce {
         self.inner.reserve(id, bytes).await
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.inner.truncate(id, bytes).await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.inner.remove(id).await
     }

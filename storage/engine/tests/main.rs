@@ -31,6 +31,7 @@ mod lifecycle;
 mod model;
 mod namespace_log;
 mod scrub;
+mod shrinking;
 mod space;
 mod support;
 mod workload;

@@ -88,6 +88,41 @@ fn write_synced(path: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
+/// Checks protocol E12.
+#[test]
+fn space_that_is_freed_on_a_full_disk_takes_files_of_another_size() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let small = SmallFileSystem::under(&cluster, "storage-1");
+    cluster.wait_all_serving();
+    let write = |name: String, length: usize| {
+        let mut file = File::create(cluster.mount().join(name))?;
+        file.write_all(&vec![7; length])?;
+        file.sync_all()
+    };
+    let count = (0..1024)
+        .take_while(|it| write(format!("old-{it}"), 1 << 20).is_ok())
+        .count();
+    assert!(
+        (300..1024).contains(&count),
+        "{count} files fit into {:?}",
+        small.0
+    );
+    for number in (0..count).step_by(6) {
+        fs::remove_file(cluster.mount().join(format!("old-{number}"))).expect("it exists");
+    }
+    // These files take 60 % of what was freed. The chunks are removed in the background.
+    for number in 0..count / 4 {
+        wait::until("space for a file", LIMIT, || {
+            write(format!("new-{number}"), 400 << 10).map_err(|it| it.to_string())
+        });
+    }
+    cluster.remount();
+    for number in (0..count).filter(|it| it % 6 != 0) {
+        let found = fs::read(cluster.mount().join(format!("old-{number}")));
+        assert!(found.expect("it can be read") == vec![7; 1 << 20]);
+    }
+}
+
 #[test]
 fn a_file_system_that_another_program_fills_shows_in_df_and_status() {
     // The other disk has space, but each file needs both. A namespace on the chains would add free

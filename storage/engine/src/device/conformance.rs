@@ -92,6 +92,28 @@ async fn concurrent_reads_return_what_was_written() {
     .await;
 }
 
+#[tokio::test]
+async fn a_file_that_was_cut_keeps_its_beginning_and_can_grow_again() {
+    for_each_device(|device, pool| async move {
+        let data = pattern(&pool, 1, SLOT as usize);
+        device.create(group(1)).await.unwrap();
+        device.reserve(group(1), 4 * SLOT).await.unwrap();
+        device.write(group(1), 0, data.clone()).await.unwrap();
+        device.truncate(group(1), SLOT).await.unwrap();
+        assert_eq!(device.list().await.unwrap(), [(group(1), SLOT)]);
+        device.reserve(group(1), 2 * SLOT).await.unwrap();
+        device.write(group(1), SLOT, data.clone()).await.unwrap();
+        for offset in [0, SLOT] {
+            let read = device
+                .read(group(1), offset, pool.allocate(SLOT as usize))
+                .await;
+            assert_eq!(read.unwrap()[..], data[..]);
+        }
+        device.close().await;
+    })
+    .await;
+}
+
 /// Reads a part of slot 5 into memory that another process could have passed.
 async fn reads_into_other_memory(device: &dyn Device, pool: &BufPool) {
     let file = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();

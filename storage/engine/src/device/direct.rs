@@ -77,6 +77,11 @@ impl Device for DirectDevice {
         self.with_files(move |files| files.reserve(id, bytes)).await
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.with_files(move |files| files.truncate(id, bytes))
+            .await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.with_files(move |files| files.remove(id)).await
     }

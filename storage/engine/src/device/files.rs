@@ -244,6 +244,11 @@ impl Files {
         }
     }
 
+    pub(crate) fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.check_writable()?;
+        self.get(id)?.set_len(bytes)
+    }
+
     pub(crate) fn remove(&self, id: FileId) -> io::Result<()> {
         self.check_writable()?;
         self.check_home()?;

@@ -288,6 +288,19 @@ impl Device for MemDevice {
         })
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.step().await;
+        let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
+        self.with_file(id, |file| {
+            // It is durable at once, which is the worse case for the bytes that are cut off.
+            file.current.truncate(bytes);
+            file.durable.truncate(bytes);
+            file.unsynced
+                .retain(|(offset, data)| offset + data.len() <= bytes);
+            Ok(())
+        })
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.step().await;
         let mut disk = self.disk.lock();

@@ -225,6 +225,10 @@ impl Device for UringDevice {
         self.blocking(move |files| files.reserve(id, bytes)).await
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.blocking(move |files| files.truncate(id, bytes)).await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         let removed = self.blocking(move |files| files.remove(id)).await;
         // The space of a removed file is freed only after the ring has released the file.

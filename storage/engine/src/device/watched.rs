@@ -276,6 +276,11 @@ impl Device for WatchedDevice {
             .await
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.watch(Kind::Write, 0, self.inner.truncate(id, bytes))
+            .await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.watch(Kind::Write, 0, self.inner.remove(id)).await
     }

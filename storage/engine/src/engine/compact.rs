@@ -26,7 +26,7 @@ use crate::{
     chunk_meta::{Content, Detail, Record, Version},
     committer::Urgency,
     error::EngineError,
-    group::{BLOCK_BYTES, GroupId, block_count},
+    group::{BLOCK_BYTES, GroupId, Position, block_count},
     log::entry::LogEntry,
     slots::{Purpose, Slot},
     stored::{ChunkKey, StoredPosition},
@@ -34,7 +34,7 @@ use crate::{
 
 /// The maximum number of slot bytes that are copied in one step. Until the copies are durable, they
 /// use twice the space.
-const SLOT_BYTES_MAX: u64 = 64 << 20;
+pub(super) const SLOT_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of records that are examined before the lock is released.
 const RECORDS_MAX: usize = 4096;
 
@@ -66,7 +66,7 @@ struct Pass {
 }
 
 /// The result of examining some records.
-enum Next {
+pub(super) enum Next {
     Movable(ChunkKey, Arc<Version>),
     /// No movable chunk was found yet.
     Continue,
@@ -148,17 +148,24 @@ impl Inner {
         if pass.to_empty.is_empty() {
             return Next::End;
         }
+        self.next_movable(&mut pass.after, &|it| pass.to_empty.contains(&it.group))
+    }
+
+    /// Searches a limited number of the records behind `after` for a chunk in a slot that it
+    /// `is_to_leave`.
+    pub(super) fn next_movable(
+        &self,
+        after: &mut Option<ChunkKey>,
+        is_to_leave: &dyn Fn(Position) -> bool,
+    ) -> Next {
         let (mut state, mut examined) = (self.state.lock(), 0);
         let found = state
-            .all_after(pass.after)
+            .all_after(*after)
             .take(RECORDS_MAX)
             .find_map(|(key, entry)| {
                 examined += 1;
-                pass.after = Some(key);
-                state
-                    .positions(key, entry)
-                    .any(|it| pass.to_empty.contains(&it.group))
-                    .then_some(key)
+                *after = Some(key);
+                state.positions(key, entry).any(is_to_leave).then_some(key)
             });
         if let Some(key) = found {
             let version = state
@@ -242,7 +249,7 @@ impl Inner {
 
     /// Copies a version to a slot. The chunk then uses this slot, if the version is still the
     /// committed one and none is pending.
-    async fn copy_to(
+    pub(super) async fn copy_to(
         &self,
         key: ChunkKey,
         version: &Arc<Version>,

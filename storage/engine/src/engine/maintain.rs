@@ -1,5 +1,5 @@
-//! The background work of an engine: checkpoints, folding, compaction, deleting empty groups, and
-//! creating files for the log in advance.
+//! The background work of an engine: checkpoints, folding, shrinking, compaction, deleting empty
+//! groups, and creating files for the log in advance.
 //!
 //! All of it runs in one task, so that no two of these run at the same time. The task runs when it
 //! is notified and at regular intervals. It ends when the engine is dropped.
@@ -185,7 +185,8 @@ impl Inner {
                 || self.log.fill().is_full()
                 || self.checkpointer.is_due()
         };
-        if self.compact(interrupted).await? {
+        // Updates wait for shrinking, and compaction would fill the tails again.
+        if self.shrink(&interrupted).await? || self.compact(&interrupted).await? {
             // There may be more to compact. Check for more urgent work first.
             self.wake.notify_one();
         }

@@ -89,6 +89,10 @@ impl Device for SlowDevice {
         self.slowly(self.inner.reserve(id, bytes)).await
     }
 
+    async fn truncate(&self, id: FileId, bytes: u64) -> io::Result<()> {
+        self.slowly(self.inner.truncate(id, bytes)).await
+    }
+
     async fn remove(&self, id: FileId) -> io::Result<()> {
         self.slowly(self.inner.remove(id)).await
     }

@@ -288,7 +288,7 @@ impl Inner {
             _ if types::stored_namespace::owns(request.key.chunk.inode) => Purpose::NamespaceImage,
             _ => Purpose::NewChunk,
         };
-        let slot = self.slots.allocate(class, purpose).await?;
+        let slot = self.allocate(class, purpose).await?;
         let mut _permit = None;
         let image = match &request.payload {
             Some(payload) if shape.payload == Some(0..shape.length) => {
