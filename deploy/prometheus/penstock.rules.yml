@@ -19,6 +19,14 @@ groups:
         annotations:
           summary: Some files cannot be read or written, because no target of their chain serves.
           remedy: Run `penstock status`.
+      - alert: PenstockReplicaStale
+        expr: max without (instance) (penstock_cluster_check{check="replica-stale"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A chain does not serve, because the disk that it waits for is an old copy.
+          remedy: Run `penstock status`.
       - alert: PenstockGroupUnavailable
         expr: max without (instance) (penstock_cluster_check{check="group-unavailable"}) > 0
         for: 1m

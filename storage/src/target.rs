@@ -90,7 +90,7 @@ pub(crate) struct Target {
     pub(crate) has_removed: Notify,
     /// Its rank when it was last opened (DU4). It is set before the view says Online.
     pub(crate) rank: Mutex<Rank>,
-    /// The chain version on its disk, while that is older than the map requires (DU6).
+    /// The chain version on its disk, while that is older than the map requires (C8).
     pub(crate) stale: Mutex<Option<ChainVersion>>,
     /// It has served last and is open, so the others of that set may take its chunks (DU4).
     pub(crate) is_offered: AtomicBool,

@@ -123,7 +123,7 @@ pub(crate) struct ChainRotateArgs {
 WARNING: with --accept-loss, acknowledged writes can be LOST. When all targets of a chain have
 failed, those that served last have every acknowledged write, and the chain waits for one of them.
 Start their nodes first: then nothing is lost. Only if they will never return, choose the target
-that lacks the least.
+that lacks the least. If `penstock status` shows `replica-stale`, that can also be the stale target.
 
 Without --accept-loss, the command changes nothing and reports what may be lost. Afterwards,
 `penstock admin chain losses` lists what was given up. The record of the last updates can be lost as

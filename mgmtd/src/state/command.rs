@@ -87,7 +87,7 @@ pub(crate) enum Command {
     },
     /// See the request with this name.
     RaiseStoreCount(types::rpc::mgmtd::StoreCount),
-    /// All serving targets of these chains have stored these versions (protocol DU6). It needs
+    /// All serving targets of these chains have stored these versions (protocol C8). It needs
     /// level 2.
     RecordServed(Vec<(ChainId, ChainVersion)>),
 }
@@ -237,7 +237,7 @@ pub(crate) enum Action {
         principal: Principal,
     },
     /// Like `ForceLastServing`, for a target that has served last and whose disk is an old copy
-    /// (protocol DU6). It needs level 2.
+    /// (protocol C8). It needs level 2.
     ForceStale {
         chain: ChainId,
         target: TargetId,

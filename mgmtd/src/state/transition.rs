@@ -138,8 +138,8 @@ fn position(state: PublicState) -> usize {
 }
 
 /// Returns the targets that serve in the new chain: those that served and are alive, or else the
-/// alive target of the last serving set with the highest rank, the first of equal ones; and a target
-/// whose resync is complete.
+/// alive target of the last serving set with the highest rank, the first of equal ones; and a
+/// target whose resync is complete.
 fn serving_after(
     old: &[ChainTarget],
     local: &dyn Fn(TargetId) -> LocalState,

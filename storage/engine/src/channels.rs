@@ -25,7 +25,8 @@ use crate::stored::StoredHead;
 
 /// The maximum number of channels of one target: all 1,024 channels of 32 clients, or 512 clients
 /// with 64 concurrent updates each. With more channels, an entry may be removed while its client
-/// can still retry the update, and that retry is refused (protocol W15). An entry takes about 150 bytes.
+/// can still retry the update, and that retry is refused (protocol W15). An entry takes about 150
+/// bytes.
 pub(crate) const CHANNELS_MAX: usize = 32_768;
 /// No target ever commits this many versions. Because of this limit, the number that follows cannot
 /// overflow.

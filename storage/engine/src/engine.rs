@@ -9,6 +9,7 @@
 //! concurrently nevertheless, the later one becomes the pending version, and neither contains a
 //! mixture of both.
 
+mod chain_versions;
 mod channels;
 mod compact;
 mod fold;
@@ -44,9 +45,10 @@ use types::{
     version::{ChainVersion, ChunkVersion},
 };
 
-use self::{compact::Compaction, maintain::Maintenance, shrink::Shrinking};
+use self::{
+    chain_versions::ChainVersions, compact::Compaction, maintain::Maintenance, shrink::Shrinking,
+};
 use crate::{
-    chain_versions::ChainVersions,
     checkpoint::Checkpointer,
     chunk_meta::{Record, RecordKey, RecordValue},
     committer::{Committer, Durability, Entry, Urgency},

@@ -17,7 +17,6 @@
 
 mod allocator;
 mod blocks;
-mod chain_versions;
 mod channels;
 pub mod check;
 mod checkpoint;

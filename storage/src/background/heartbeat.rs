@@ -45,7 +45,7 @@ pub(crate) struct Heartbeats {
     reports: BTreeMap<TargetId, TargetReport>,
     /// The targets whose last report was in no answered heartbeat.
     unconfirmed: BTreeSet<TargetId>,
-    /// The stale targets, with the chain versions on their disks (DU6).
+    /// The stale targets, with the chain versions on their disks (C8).
     stale: BTreeMap<TargetId, ChainVersion>,
     /// The targets that drive a resync.
     busy: BTreeSet<TargetId>,

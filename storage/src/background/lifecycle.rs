@@ -1,5 +1,5 @@
-//! Updates one target whenever the map changes (protocol C5, C6, DU6): creates it on its disk, reopens
-//! it, commits its pending versions, and publishes its view.
+//! Updates one target whenever the map changes (protocol C5, C6, C8): creates it on its disk,
+//! reopens it, commits its pending versions, and publishes its view.
 //!
 //! Each target has a task of its own, so that one with many pending versions does not delay the
 //! others.
@@ -174,7 +174,7 @@ fn is_lost(
     is_lost
 }
 
-/// Whether the disk is older than the version in which the target is known to have served (DU6).
+/// Whether the disk is older than the version in which the target is known to have served (C8).
 /// The next heartbeat reports a change.
 fn is_stale(target: &Target, engine: &Engine, chain: &Chain) -> Result<bool, Status> {
     let served = chain.served_by(target.id).map_err(|error| {

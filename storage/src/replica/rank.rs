@@ -31,7 +31,8 @@ pub(crate) struct Rank {
     credit: u64,
     /// Its own versions that do not count, because a resync may have undone them.
     debit: u64,
-    /// It precedes a target with this sum, although a lost horizon keeps the sums from showing that.
+    /// It precedes a target with this sum, although a lost horizon keeps the sums from showing
+    /// that.
     above: Option<u64>,
     /// It follows a target with this sum, although a lost horizon keeps the sums from showing that.
     below: Option<u64>,

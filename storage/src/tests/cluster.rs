@@ -344,7 +344,7 @@ impl Cluster {
         target.opened_on = Some(DiskId(DISK.0 + 1));
     }
 
-    /// The managers record that all serving targets have stored the present version (DU6).
+    /// The managers record that all serving targets have stored the present version (C8).
     pub(crate) async fn record_served(&self) {
         for id in self.serving() {
             self.wait_chain(id).await;

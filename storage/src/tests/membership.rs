@@ -186,7 +186,7 @@ async fn a_target_steps_down_unless_the_request_is_old_or_it_is_alone() {
     assert_eq!(cluster.view(2).local, LocalState::UpToDate);
 }
 
-/// Checks protocol DU6.
+/// Checks protocol C8.
 #[tokio::test]
 async fn an_old_copy_of_a_disk_returns_only_by_a_resync() {
     let cluster = Cluster::start(2).await;
@@ -225,7 +225,7 @@ async fn an_old_copy_of_a_disk_returns_only_by_a_resync() {
     assert_eq!(cluster.contents(1), cluster.contents(2));
 }
 
-/// Checks protocol DU6.
+/// Checks protocol C8.
 #[tokio::test]
 async fn a_target_that_dies_before_it_has_stored_a_version_is_not_stale() {
     let cluster = Cluster::start(1).await;

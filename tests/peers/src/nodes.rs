@@ -50,6 +50,8 @@ pub struct Disk {
     /// The number of updates or ranges in each request.
     pub update_requests: Vec<usize>,
     pub read_requests: Vec<(NodeId, usize)>,
+    /// The age that each request with updates has stated.
+    pub update_ages_s: Vec<u32>,
     /// How long a node waits before it reads.
     pub slow: BTreeMap<NodeId, Duration>,
     pub faults: BTreeMap<NodeId, VecDeque<Fault>>,
@@ -78,6 +80,8 @@ async fn update(
 ) -> Result<UpdateReply, Status> {
     let (mut results, mut lost) = (Vec::new(), false);
     disk.lock().update_requests.push(request.updates.len());
+    let age_s = incoming.caller.fields.age_s;
+    disk.lock().update_ages_s.push(age_s);
     let takes = disk.lock().update_takes;
     if !takes.is_zero() {
         env.sleep(takes).await;

@@ -1,16 +1,17 @@
 //! A disk returns without its last writes, mostly after all storage nodes have died
-//! (protocol DU4, DU5).
+//! (protocol DU4, DU5, C8).
 
 use std::{
     fs::{self, File},
     io::Write as _,
     path::PathBuf,
+    process::Command,
 };
 
 use rustix::process::Signal;
-use tests::{cluster::Cluster, process, run, wait};
+use tests::{binary, cluster::Cluster, process, run, wait};
 
-use super::jobs::LIMIT;
+use super::{health::until_check, jobs::LIMIT};
 
 pub(super) const SHAPE: [&str; 6] = ["--storage", "3", "--replicas", "3", "--chains", "2"];
 const FILE_BYTES: usize = 100_000;
@@ -40,7 +41,7 @@ pub(super) fn expect_files(cluster: &Cluster, generation: u8) {
     );
 }
 
-/// A copy of a directory of a service, made while that did not run.
+/// A copy of a directory of a service, made while that wrote nothing.
 pub(super) struct OldCopy(PathBuf);
 
 impl OldCopy {
@@ -49,6 +50,21 @@ impl OldCopy {
         cluster.kill(service);
         run::ok("cp", [&"-a".into(), &dir, &dir.with_extension("other")]);
         cluster.start(service);
+        Self(dir)
+    }
+
+    /// A copy that has the present versions of the chains, like a disk that loses synced writes.
+    fn of_running(cluster: &Cluster, service: &str, dir: &str) -> Self {
+        let dir = cluster.dir().join(service).join(dir);
+        // The manager pauses too, so that it does not take the node out.
+        let pids = ["mgmtd-1", service].map(|name| cluster.pid(name));
+        for pid in pids {
+            process::signal(pid, Signal::STOP);
+        }
+        run::ok("cp", [&"-a".into(), &dir, &dir.with_extension("other")]);
+        for pid in pids.into_iter().rev() {
+            process::signal(pid, Signal::CONT);
+        }
         Self(dir)
     }
 
@@ -80,7 +96,7 @@ pub(super) fn until_state(cluster: &Cluster, state: &str, count: usize) {
 fn with_old_disk() -> (Cluster, OldCopy) {
     let cluster = Cluster::up(&SHAPE);
     write_files(&cluster, 1);
-    let copy = OldCopy::of(&cluster, "storage-1", "data/disk-0");
+    let copy = OldCopy::of_running(&cluster, "storage-1", "data/disk-0");
     cluster.wait_all_serving();
     write_files(&cluster, 2);
     (cluster, copy)
@@ -117,6 +133,105 @@ fn nodes_that_die_together_while_the_manager_runs_are_all_compared() {
     cluster.wait_all_serving();
     cluster.remount();
     expect_files(&cluster, 2);
+}
+
+/// Stops a storage node in order, and waits until the chains have continued without it.
+fn stop(cluster: &Cluster, service: &str, serving: usize) {
+    cluster
+        .dev(&["kill", service, "--signal", "TERM"])
+        .expect_ok("dev kill");
+    until_state(cluster, "serving", serving);
+    wait::until("the end of the node", LIMIT, || {
+        cluster
+            .service(service)
+            .pid
+            .is_none()
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+}
+
+/// Starts storage node 1 with the old disk. `dev start` would wait for its targets in vain.
+fn start_stale(cluster: &Cluster, copy: &OldCopy) -> process::Killed {
+    copy.exchange();
+    let log = File::create(cluster.dir().join("logs/stale.log")).expect("a file can be made");
+    let mut command = Command::new(binary::path());
+    command
+        .args(["storage", "--config"])
+        .arg(cluster.dir().join("storage-1/config.toml"));
+    process::Killed(command.stderr(log).spawn().expect("it can be started"))
+}
+
+/// Forces each chain to continue with the target that `penstock status` names.
+fn follow_the_remedy(cluster: &Cluster) {
+    let mut forced = Vec::new();
+    for _ in cluster.chains() {
+        let remedy = wait::until("a remedy for another chain", LIMIT, || {
+            let remedy = until_check(cluster, "replica-stale", "error")["remedy"].to_string();
+            if forced.contains(&remedy) {
+                Err(remedy)
+            } else {
+                Ok(remedy)
+            }
+        });
+        let (_, command) = remedy
+            .trim_matches('"')
+            .split_once(": penstock ")
+            .expect("it names a command");
+        let mut args = Vec::from_iter(command.split(' '));
+        let refusal = cluster.command(&args);
+        assert!(
+            refusal.code != Some(0) && refusal.stderr.contains("--accept-loss"),
+            "{}",
+            refusal.stderr
+        );
+        args.push("--accept-loss");
+        cluster.command(&args).expect_ok("force-last-serving");
+        forced.push(remedy);
+    }
+}
+
+#[test]
+fn an_old_disk_of_the_node_that_stopped_last_does_not_replace_the_good_replicas() {
+    // A namespace on the chains would write to the last node, and lose that.
+    let cluster = Cluster::with_local_namespace(&SHAPE);
+    write_files(&cluster, 1);
+    let copy = OldCopy::of(&cluster, "storage-1", "data/disk-0");
+    cluster.wait_all_serving();
+    write_files(&cluster, 2);
+    for (node, serving) in [(3, 2), (2, 1), (1, 0)] {
+        stop(&cluster, &format!("storage-{node}"), serving);
+    }
+    let _stale = start_stale(&cluster, &copy);
+    cluster.start("storage-2");
+    cluster.start("storage-3");
+    until_state(&cluster, "waiting", 2);
+    follow_the_remedy(&cluster);
+    cluster.wait_all_serving();
+    cluster.remount();
+    expect_files(&cluster, 2);
+}
+
+#[test]
+fn an_only_replica_that_is_stale_waits_for_its_newest_disk_or_an_operator() {
+    let cluster =
+        Cluster::with_local_namespace(&["--storage", "1", "--replicas", "1", "--chains", "1"]);
+    write_files(&cluster, 1);
+    let copy = OldCopy::of(&cluster, "storage-1", "data/disk-0");
+    cluster.wait_all_serving();
+    write_files(&cluster, 2);
+    stop(&cluster, "storage-1", 0);
+    let stale = start_stale(&cluster, &copy);
+    until_check(&cluster, "replica-stale", "error");
+    drop(stale);
+    copy.exchange();
+    cluster.start("storage-1");
+    cluster.remount();
+    expect_files(&cluster, 2);
+    stop(&cluster, "storage-1", 0);
+    let _stale = start_stale(&cluster, &copy);
+    follow_the_remedy(&cluster);
+    cluster.wait_all_serving();
 }
 
 #[test]

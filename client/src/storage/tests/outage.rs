@@ -81,3 +81,16 @@ async fn after_many_unknown_outcomes_new_updates_start_at_once() {
     let results = fixture.env.timeout(Duration::from_secs(1), new).await;
     assert!(results.unwrap().iter().all(Result::is_ok));
 }
+
+/// Checks protocol W15.
+#[tokio::test(start_paused = true)]
+async fn a_retry_states_its_age_and_ends_when_the_chain_has_forgotten_that_time() {
+    let fixture = Fixture::new().await;
+    fixture.fault(1, Fault::Fail(StatusCode::Overloaded));
+    fixture.fault(1, Fault::Fail(StatusCode::Abandoned));
+    fixture.disk.lock().update_takes = Duration::from_secs(2);
+    let failure = write(&fixture, &layout_on(0), 0).await.unwrap_err();
+    assert_eq!(failure.code, StatusCode::Abandoned);
+    assert_eq!(failure.outcome, types::status::Outcome::Unknown);
+    assert_eq!(fixture.disk.lock().update_ages_s, [0, 3]);
+}

@@ -1,4 +1,4 @@
-//! The version of a chain that its complete targets are known to have stored (protocol DU6,
+//! The version of a chain that its complete targets are known to have stored (protocol C8,
 //! ADR 0095).
 //!
 //! Invariant: a target is listed only after it has reported that the version is durable on its

@@ -1,4 +1,4 @@
-//! Names the disks that are old copies and keep chains from serving (protocol DU6).
+//! Names the disks that are old copies and keep chains from serving (protocol C8).
 
 use std::collections::BTreeMap;
 

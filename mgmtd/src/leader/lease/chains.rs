@@ -36,7 +36,7 @@ pub(super) const START_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct ChainPlan {
     pub(super) changed: Vec<Chain>,
-    /// The chains that stay as they are, and whose versions are to be recorded (DU6).
+    /// The chains that stay as they are, and whose versions are to be recorded (C8).
     pub(super) served: Vec<(ChainId, ChainVersion)>,
     pub(super) opened: Vec<(TargetId, DiskId)>,
     /// The failed nodes of which a target leaves service now.
@@ -257,7 +257,7 @@ impl Planner<'_> {
     ) -> Option<Instant> {
         let members = chain.targets.iter().zip(states);
         let (heard, routing) = (self.heard, &*self.cluster.routing);
-        // A stale target is not going to be opened (DU6).
+        // A stale target is not going to be opened (C8).
         let set = members.filter(|(member, _)| {
             member.state == PublicState::LastServing
                 && heard.stale_version(routing, member.id).is_none()

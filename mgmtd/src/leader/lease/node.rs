@@ -36,7 +36,7 @@ pub(super) struct NodeLease {
     pub(super) map: RoutingVersion,
     pub(super) disks: Arc<[DiskReport]>,
     pub(super) targets: Arc<BTreeMap<TargetId, Known>>,
-    /// Its stale targets, with the chain versions on their disks (DU6). `None` if the node stores
+    /// Its stale targets, with the chain versions on their disks (C8). `None` if the node stores
     /// no versions.
     pub(super) stale: Option<Arc<[(TargetId, ChainVersion)]>>,
     /// Whether `targets` has all that this start of the node has reported.

@@ -1,4 +1,4 @@
-//! Makes a chain continue with a target that may lack acknowledged writes (protocol C4, DU6).
+//! Makes a chain continue with a target that may lack acknowledged writes (protocol C4, C8).
 //!
 //! Invariant: nothing changes unless the operator has accepted the loss, and each loss is recorded.
 

@@ -5,10 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use common::env::Env;
 use types::{
-    id::{ClientId, DiskId, DiskIndex, RequestId},
+    id::{ClientId, DiskId, DiskIndex, NodeId, RequestId},
     job::JobChange,
     node::NodeStatus,
     routing::RoutingInfo,
+    rpc::operator::{Loss, LossPolicy},
     target::LocalState,
     version::{ChainTableVersion, ChainVersion, RoutingVersion},
 };

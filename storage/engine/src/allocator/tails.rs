@@ -53,8 +53,8 @@ impl Allocator {
         self.all_file_bytes().saturating_sub(self.used_bytes)
     }
 
-    /// Chooses tails of about `bytes_max` in all, of other groups than `skipped`. The emptiest groups
-    /// come first, because they need the fewest copies.
+    /// Chooses tails of about `bytes_max` in all, of other groups than `skipped`. The emptiest
+    /// groups come first, because they need the fewest copies.
     pub(crate) fn tails(&self, bytes_max: u64, skipped: &BTreeSet<GroupId>) -> Tails {
         let (mut free, mut groups) = (BTreeMap::<SizeClass, u64>::new(), Vec::new());
         for (&class, entry) in &self.classes {

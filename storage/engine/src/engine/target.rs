@@ -30,7 +30,8 @@ impl Engine {
         state.targets.get(&target).map(|target| target.chain)
     }
 
-    /// The last version of its chain in which a target has served on this disk; 0 if none is stored.
+    /// The last version of its chain in which a target has served on this disk; 0 if none is
+    /// stored.
     pub fn chain_version(&self, target: TargetId) -> ChainVersion {
         self.inner
             .chain_versions

@@ -50,8 +50,8 @@ impl SlotPool {
         self.0.allocation.lock().allocator.tails(bytes_max, skipped)
     }
 
-    /// Allocates a slot for a chunk that leaves one of the tails. Like `take_outside`, it leaves the
-    /// reserve to updates.
+    /// Allocates a slot for a chunk that leaves one of the tails. Like `take_outside`, it leaves
+    /// the reserve to updates.
     pub(crate) fn take_before(&self, class: SizeClass, tails: &Tails) -> Option<Arc<Slot>> {
         let take = |allocator: &mut Allocator| allocator.take_before(class, tails);
         self.try_take(class, Purpose::NewChunk, take).ok()?

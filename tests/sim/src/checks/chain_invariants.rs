@@ -63,7 +63,7 @@ fn broken_steps(old: &Chain, new: &Chain, next: bool) -> Vec<&'static str> {
     if new.version < old.version {
         broken.push("a chain version went back");
     }
-    // The record of DU6 follows the version that it names.
+    // The record of C8 follows the version that it names.
     let mut recorded = old.clone();
     recorded.record_served();
     if new.version == old.version && new != old && *new != recorded {

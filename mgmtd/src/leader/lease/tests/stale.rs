@@ -1,4 +1,4 @@
-//! Which versions the leader records, and what follows from a stale target (protocol DU6).
+//! Which versions the leader records, and what follows from a stale target (protocol C8).
 
 use types::{
     id::TargetId,

@@ -1,4 +1,4 @@
-//! The last version of its chain in which each target has served (protocol DU6).
+//! The last version of its chain in which each target has served (protocol C8).
 //!
 //! The versions go directly into the record store. So they need no space in the log, and release
 //! 0.3.0, which does not read their keys, can still open the disk.
