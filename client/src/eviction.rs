@@ -1,7 +1,7 @@
 //! Evicts other clients, so that their files and locks are free at once (protocol FA4).
 //!
 //! Each step can be repeated. If the last ones never happen, the rights of the clients end like
-//! those of dead ones (protocol M7, DU1).
+//! those of dead ones (protocol M7).
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl Client {
             }
         }
         env.sleep_until(terms_end).await;
-        // Any server that serves can have their write leases. The others refuse.
+        // Any server that serves can have their write leases of 0.3.0. The others refuse.
         let (map, caller) = (self.routing.current(), self.endpoint.own_caller());
         let release = |address| {
             self.endpoint

@@ -58,8 +58,6 @@ pub struct Since {
     /// The number of the last own change that it contains.
     changes: u64,
     is_cacheable: bool,
-    /// The client has got the write lease of the file that the request has opened.
-    pub has_write_lease: bool,
 }
 
 impl Since {
@@ -276,7 +274,6 @@ impl MetaLeases {
             notices: number,
             changes: number,
             is_cacheable: false,
-            has_write_lease: false,
         }
     }
 
@@ -391,8 +388,8 @@ impl MetaLeases {
     }
 
     /// Notes that the server knows of everything that was written before `last_term` returned this
-    /// number. Until then, a server that has just started makes other clients wait for all files
-    /// that only this client has open for writing (protocol DU1).
+    /// number. Below level 2, a server that has just started waits for that before other clients
+    /// use the files that only this client has open for writing (protocol CL17).
     pub fn note_reported(&self, term: u64) {
         let reported = &mut self.state.lock().reported;
         *reported = Some(term).max(*reported);
@@ -587,8 +584,8 @@ mod tests {
         Fact::Name(DIRECTORY, text.into())
     }
 
-    /// Protocol DU3. A review has killed a mount just after a suspension, and its old data replaced
-    /// what others had synced.
+    /// Protocol LE12. A review has killed a mount just after a suspension, and its old data
+    /// replaced what others had synced.
     #[test]
     fn the_next_process_checks_data_from_before_a_cut_of_the_previous_one() {
         let (env, handover) = (Env::real(), Handover::create().unwrap());

@@ -26,7 +26,7 @@ use handover::Handover;
 use net::{Bulk, EncodedRequest, Endpoint};
 use types::{
     capability::{Capability, Right},
-    envelope::{ReplyLease, RequestFields},
+    envelope::RequestFields,
     id::{ClientId, InodeId, LockOwner, RequestId},
     rpc::{
         Caller, Rpc,
@@ -35,7 +35,6 @@ use types::{
             GetLayerCapability, LayerCapabilityRequest, LockChange, SetLock, SetLockRequest,
             ShareLayers,
         },
-        storage::UpdateChunks,
     },
     status::{Detail, Status, StatusCode},
     user::Identity,
@@ -312,12 +311,11 @@ impl MetaClient {
         let value = match response.and_then(|it| EncodedRequest::decode_reply::<M>(&it)) {
             Ok((response, fields)) => {
                 self.learn_capabilities(fields.capabilities);
-                if let Some(lease) = fields.lease {
+                if fields.lease.is_some() {
                     if !fields.except.is_empty() {
                         leases.except(&fields.except);
                     }
                     since = since.cacheable();
-                    since.has_write_lease = lease == ReplyLease::Write;
                 }
                 Ok(response)
             }
@@ -402,7 +400,7 @@ impl MetaClient {
             grant: None,
             fields: RequestFields {
                 term,
-                declines_write_lease: shared.routing.has_long_wait(UpdateChunks::NAME),
+                declines_write_lease: true,
                 ..RequestFields::default()
             },
         };

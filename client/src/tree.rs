@@ -70,8 +70,8 @@ impl<'a> Walk<'a> {
         for entry in page.entries {
             let inode = match entry.inode {
                 Some(inode) => inode,
-                // A listing has no attributes while other clients have unreported writes
-                // (protocol DU2).
+                // A listing has no attributes while a write lease of 0.3.0 is recalled
+                // (protocol CL17).
                 None => match lookup(self.meta, self.who, inode, &entry.name).await {
                     Err(status)
                         if [StatusCode::NotFound, StatusCode::Stale].contains(&status.code) =>

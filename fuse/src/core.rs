@@ -46,7 +46,7 @@ use self::{
 use crate::{
     flags,
     kernel::cache::{KernelCache, OpenFlags},
-    options::{Checker, CloseWait, MountOptions},
+    options::{Checker, MountOptions},
     top::Top,
 };
 
@@ -102,10 +102,7 @@ impl Core {
         if let Some(mib) = options.prefetch_mib {
             files.limit_read_ahead((mib as usize) << 20);
         }
-        if options.close == CloseWait::Always || options.is_synchronous {
-            files.sync_on_close();
-        }
-        if options.is_dirsync {
+        if options.is_synchronous || options.is_dirsync {
             files.sync_attributes();
         }
         let users = if options.allows_others() {
@@ -217,9 +214,9 @@ impl Core {
     }
 
     /// How long the kernel may use attributes that it is about to be sent. Those of a file that is
-    /// written here change without a notification, also after it was closed.
+    /// written here change without a notification.
     pub(crate) fn validity(&self, inode: InodeId, since: Since) -> Duration {
-        if since.has_write_lease || self.files.is_written(inode) {
+        if self.files.is_written(inode) {
             Duration::ZERO
         } else {
             self.files.cache().validity(inode, since)

@@ -23,8 +23,6 @@ pub struct MountOptions {
     pub history: bool,
     /// Which programs locks (fcntl, flock) apply to.
     pub locks: LockScope,
-    /// What close(2) waits for.
-    pub close: CloseWait,
     /// Whether writes and changes of attributes are durable when their system call returns.
     pub is_synchronous: bool,
     /// Changes of attributes are durable when they return, as those of names always are.
@@ -77,15 +75,6 @@ pub enum LockScope {
     Mount,
 }
 
-/// When close(2) waits until the chains have the data of the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CloseWait {
-    /// If other clients may use the file.
-    ForOthers,
-    /// Each time.
-    Always,
-}
-
 impl Default for MountOptions {
     fn default() -> Self {
         Self {
@@ -96,7 +85,6 @@ impl Default for MountOptions {
             exec: true,
             history: true,
             locks: LockScope::Cluster,
-            close: CloseWait::ForOthers,
             is_synchronous: false,
             is_dirsync: false,
             cache: true,
@@ -198,7 +186,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "sync_on_close",
         None,
-        "each close waits until the data is stored; otherwise it can be lost with this host for 50 ms",
+        "has no effect, because each close waits until the data is stored",
     ),
     (
         "sync",
@@ -390,7 +378,6 @@ impl MountOptions {
             "noexec" => self.exec = false,
             "nohistory" => self.history = false,
             "local_locks" => self.locks = LockScope::Mount,
-            "sync_on_close" => self.close = CloseWait::Always,
             "sync" => self.is_synchronous = true,
             "dirsync" => self.is_dirsync = true,
             "overmount" => self.may_overmount = true,
@@ -470,7 +457,6 @@ mod tests {
             MountOptions {
                 read_only: Some(false),
                 exec: false,
-                close: CloseWait::Always,
                 cache: false,
                 threads: 3,
                 background_max: 7,

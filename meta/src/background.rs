@@ -1,6 +1,7 @@
 //! The work that a metadata server does without a request.
 
 pub mod gc;
+pub mod level;
 pub mod orphans;
 pub mod prune;
 pub mod space_watch;

@@ -16,7 +16,7 @@ use types::{
     version::TruncateVersion,
 };
 
-use crate::filesets::limits::limiters::Growth;
+use crate::limiters::Growth;
 
 /// Why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -392,6 +392,13 @@ pub enum Need {
     Inodes(usize),
     /// The operation adds to a quota or cache that is nearly full.
     Permit(Growth),
+    /// Clients have a file open for writing, and must be asked whether programs have closed it.
+    Release {
+        /// The file.
+        inode: InodeId,
+        /// The clients.
+        clients: std::collections::BTreeSet<ClientId>,
+    },
     /// A client that manages the locks of a file must store them first.
     Locks {
         /// The file.

@@ -5,13 +5,14 @@
 //! | --- | --- |
 //! | `settings`, `membership` | makes filesets, and decides which ones an inode is in |
 //! | `policies`, `walk` | which policies combine, and the walk that applies one to existing files |
+//! | `naming` | applies all policies when an inode gets or loses a name |
 //! | `space` | bounds snapshots by quotas |
 //! | `limits` | quotas and caches |
 //! | `snapshots`, `settling`, `writers`, `freezer` | takes snapshots |
-//! | `view`, `side`, `diff`, `restore` | reads, compares and restores them |
+//! | `side`, `diff`, `restore` | reads, compares and restores them |
 //! | `clones`, `fill`, `copies` | clones |
 //! | `removal`, `trash` | the trash |
-//! | `keeper` | work in the background |
+//! | `keeper` | work in the background, also the eviction from caches |
 //!
 //! Their records are in `store::filesets` and `store::limit`.
 
@@ -23,6 +24,7 @@ pub(crate) mod freezer;
 pub mod keeper;
 pub mod limits;
 pub(crate) mod membership;
+pub mod naming;
 pub(crate) mod policies;
 pub(crate) mod removal;
 pub(crate) mod restore;
@@ -32,6 +34,5 @@ pub(crate) mod side;
 pub(crate) mod snapshots;
 pub(crate) mod space;
 pub(crate) mod trash;
-pub(crate) mod view;
 mod walk;
 pub(crate) mod writers;

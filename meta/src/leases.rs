@@ -3,8 +3,8 @@
 //!
 //! `table` knows who may know what. `recent` knows which changes a reply may lack. `store` finds
 //! out what a transaction changes, and makes its commit wait until all others have been told. So no
-//! operation can forget to tell them. `recall` has the write leases, for which it waits in the same
-//! way.
+//! operation can forget to tell them. During an upgrade, `recall` waits in the same way for the
+//! write leases of 0.3.0.
 //!
 //! If several servers share the store, each keeps the leases of its own clients in this way.
 //! `marks` in the store say which other servers a change has to tell (`shared`), and `homes` says
@@ -29,7 +29,7 @@ mod writers;
 use std::{
     collections::BTreeSet,
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -102,6 +102,8 @@ pub struct LeaseServer {
     marked: Notify,
     readers: Arc<Readers>,
     questions: Questions,
+    /// See `end_recalls`.
+    has_no_write_leases: AtomicBool,
     /// Set if several servers share the store.
     peers: OnceLock<Arc<Peers>>,
 }
@@ -180,6 +182,7 @@ impl LeaseServer {
             marked: Notify::new(),
             readers: Arc::default(),
             questions: Questions::default(),
+            has_no_write_leases: AtomicBool::new(false),
             peers: OnceLock::new(),
         }
     }

@@ -2,9 +2,10 @@
 //!
 //! Layers from top to bottom: `server` is the process. `service` turns requests into transactions,
 //! and `merge` combines several requests into one transaction. `ops` has one file per operation,
-//! `store` one file per kind of key. `truncate`, `gc`, `orphans` and `prune` work outside the
-//! transactions of requests. The rules that need no store are pure functions: `permission`,
-//! `length`, `resolve`, `chain_picker`.
+//! and uses `filesets` for their policies. `operation` has the executor of both. `store` has one
+//! file per kind of key. `truncate`, `gc`, `orphans` and `prune` work outside the transactions of
+//! requests. The rules that need no store are pure functions: `permission`, `length`, `resolve`,
+//! `chain_picker`.
 //!
 //! Invariant: the store holds all durable state. The leases of clients are only in memory, at the
 //! server with which each has its term. On FoundationDB all servers serve, and tell each other of
@@ -22,7 +23,10 @@ pub mod store;
 pub mod backup;
 
 pub mod leases;
+pub mod limiters;
+pub mod operation;
 pub mod ops;
+pub mod resolve;
 
 pub mod service;
 

@@ -32,6 +32,7 @@ use types::{
 use crate::{
     background::{
         gc::{Collector, CollectorTiming},
+        level::LevelWatch,
         orphans::OrphanRemover,
         prune::{self, ResultPruner, SessionPruner},
         space_watch::SpaceWatch,
@@ -40,8 +41,7 @@ use crate::{
     config::{KvKind, MetaConfig},
     error::MetaError,
     filesets::{
-        keeper::{Keeper, KeeperTiming},
-        limits::cache_trimmer::CacheTrimmer,
+        keeper::{Keeper, KeeperTiming, cache_trimmer::CacheTrimmer},
         settings::reports::FilesetReports,
     },
     leases::{
@@ -525,6 +525,7 @@ async fn start(
         log: log.as_ref().map(|it| it.activity.clone()),
     };
     starting.start(settled.then(FilesetReports::new(&namespace, mgmtd)));
+    starting.start(settled.then(LevelWatch::new(&namespace, mgmtd)));
     start_reports(config, links, check, &mut starting, settled.clone());
     start_lease_workers(config, &namespace, kv, &mut starting, &settled, refuse);
     start_workers(config, &namespace, &mut starting, &settled);

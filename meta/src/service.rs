@@ -1,6 +1,7 @@
 //! Runs the operations on the namespace: in transactions, with retries and stored results. Gets for
 //! them what they need from outside.
 
+mod admissions;
 mod attempts;
 mod call;
 mod capabilities;
@@ -9,7 +10,6 @@ pub mod duty;
 mod failures;
 pub mod inode_ids;
 mod inspection;
-mod journal;
 mod leasing;
 mod lock_waits;
 pub mod merge;
@@ -35,8 +35,7 @@ use kv::{Kv, Transaction};
 use role::FairQueue;
 use tokio::sync::Notify;
 use types::{
-    envelope::RequestFields,
-    id::{ClientId, InodeId, ProcessId, RequestId, SessionId},
+    id::{ClientId, InodeId, ProcessId, SessionId},
     inode::{Inode, InodeData},
     layer::Stack,
     layout::Layout,
@@ -44,27 +43,23 @@ use types::{
         Caller,
         meta::{SetAttr, SetAttrRequest, StatFs, StatFsReply, Sync, SyncRequest},
     },
-    timeouts::META_ATTEMPT_LIMIT,
-    user::Identity,
 };
 
 use self::{
-    call::{Attempt, keep_result},
-    failures::Failures,
-    inode_ids::InodeIds,
-    lock_waits::LockWaits,
-    rising_clock::RisingClock,
+    failures::Failures, inode_ids::InodeIds, lock_waits::LockWaits, rising_clock::RisingClock,
     truncate::Truncates,
 };
 use crate::{
     backup::versions::Versions,
     error::{MetaError, Need},
-    filesets::{
-        freezer::Freezer,
-        limits::limiters::{Growth, Limiters},
+    filesets::freezer::Freezer,
+    leases::{Author, LeaseServer, LeasedKv},
+    limiters::{Growth, Limiters},
+    operation::{
+        AskedChains, Context, Operation,
+        executor::{Attempt, Server, Step, execute, keep_result, own_caller},
     },
-    leases::{Author, LeaseServer, LeasedKv, OpenElsewhere},
-    ops::{AskedChains, Context, Operation, files::close},
+    ops::files::close,
     remote::{chunks::Chunks, cluster::Cluster},
     rules::{chain_picker::ChainPicker, free_space},
     store::{
@@ -75,28 +70,17 @@ use crate::{
 
 pub use self::routes::router;
 
-/// How often in a row `Namespace::end_closed` ends new sessions. A file without a name is not
-/// opened that often, but an attacker could answer each notice with a session that it ends at once.
-const LATE_ROUNDS_MAX: usize = 16;
-
 /// The result of an operation.
 struct Ran<T> {
     response: T,
     /// It is as new as the request, and the client may get a lease on it. The response of an
     /// earlier attempt can be older.
     is_new: bool,
-    /// See `LeasedKv::is_alone`.
-    is_alone: bool,
 }
 
 impl<T> Ran<T> {
     fn new(response: T, is_new: bool) -> Self {
-        let is_alone = false;
-        Self {
-            response,
-            is_new,
-            is_alone,
-        }
+        Self { response, is_new }
     }
 }
 
@@ -335,71 +319,8 @@ impl Namespace {
         inode: InodeId,
         session: SessionId,
     ) -> Result<(), MetaError> {
-        let mut ctx = self.context(caller, InodeId(0));
-        self.end_in(&mut ctx, deadline, inode, session).await?;
-        self.end_closed(&ctx.open_elsewhere, deadline).await;
-        Ok(())
-    }
-
-    /// Ends a session without a report. The caller ends the sessions that this has stored too late
-    /// (`end_closed`).
-    async fn end_in(
-        &self,
-        ctx: &mut Context<'_>,
-        deadline: Instant,
-        inode: InodeId,
-        session: SessionId,
-    ) -> Result<(), MetaError> {
-        let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
-        let lost = EndLost { inode, session };
-        self.until_satisfied(&kv, ctx, deadline, &lost).await
-    }
-
-    /// Ends the sessions of files that were closed elsewhere while an operation stored these
-    /// sessions (protocol DU9). To be called after each transaction that may remove files.
-    pub(crate) async fn end_closed(&self, open: &OpenElsewhere, deadline: Instant) {
-        let mut ended = open.ended();
-        if ended.is_empty() {
-            return;
-        }
-        // The operation may have used up its time, and no client asks for this again.
-        let deadline = deadline.max(self.env.now() + META_ATTEMPT_LIMIT);
-        // The end of the last session asks the clients again, so the same can happen to their new
-        // sessions.
-        for _ in 0..LATE_ROUNDS_MAX {
-            for (inode, (client, session)) in std::mem::take(&mut ended) {
-                let caller = own_caller(client);
-                let mut ctx = self.context(&caller, InodeId(0));
-                if let Err(error) = Box::pin(self.end_in(&mut ctx, deadline, inode, session)).await
-                {
-                    tracing::warn!(%error, %inode, "a removed file is kept until its client ends");
-                }
-                ended.extend(ctx.open_elsewhere.ended());
-            }
-        }
-    }
-
-    pub(crate) fn context<'a>(&'a self, caller: &'a Caller, fresh: InodeId) -> Context<'a> {
-        Context {
-            env: &self.env,
-            caller,
-            node: self.cluster.node(),
-            now_ns: self.clock.now(&self.env),
-            fresh,
-            more_inodes: Vec::new(),
-            seed: self.env.random_u64(),
-            routing: self.cluster.routing(),
-            picker: &self.picker,
-            asked: None,
-            admissions: Vec::new(),
-            queued: AtomicBool::new(false),
-            has_tasks: AtomicBool::new(false),
-            replayed: AtomicBool::new(false),
-            hides_names: AtomicBool::new(false),
-            locks_are_kept: false,
-            is_short: self.kv.is_short(),
-            open_elsewhere: Arc::new(self.leases.open_elsewhere()),
-        }
+        self.execute_as(caller, None, deadline, &EndLost { inode, session })
+            .await
     }
 
     /// Runs a transaction of this server's own, as root, until it has all that it needs. All
@@ -418,29 +339,24 @@ impl Namespace {
             work,
             result: Mutex::new(None),
         };
-        self.commit_own(deadline, &own).await?;
+        self.execute_as(&own_caller(ClientId(0)), None, deadline, &own)
+            .await?;
         let result = own.result.into_inner();
         Ok(result.expect("only a run with a result is committed"))
     }
 
-    async fn commit_own(&self, deadline: Instant, attempt: &dyn Attempt) -> Result<(), MetaError> {
-        let caller = own_caller(ClientId(0));
-        let mut ctx = self.context(&caller, InodeId(0));
-        let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
-        let result = self.until_satisfied(&kv, &mut ctx, deadline, attempt).await;
-        self.end_closed(&ctx.open_elsewhere, deadline).await;
-        result
-    }
-
-    /// Gets what an operation needs, so that it can run again. In a box, because that may run other
-    /// operations.
-    fn satisfy<'a>(
-        &'a self,
-        ctx: &'a mut Context<'_>,
-        need: Need,
+    /// Runs one operation that creates no inode.
+    async fn execute_as(
+        &self,
+        caller: &Caller,
+        author: Option<Author>,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<(), MetaError>> {
-        Box::pin(self.provide(ctx, need, deadline))
+        attempt: &dyn Attempt,
+    ) -> Result<(), MetaError> {
+        let ctx = self.context(caller, InodeId(0));
+        execute(self, author, &mut [Step { ctx, attempt }], deadline)
+            .await
+            .map(drop)
     }
 
     async fn ask_chains(
@@ -526,6 +442,14 @@ impl Namespace {
                 }
             }
             Need::Permit(growth) => self.add_permit(ctx, growth, deadline).await?,
+            Need::Release { inode, clients } => {
+                // A client of the previous server hears no question before it has a term here.
+                let (own, now) = (Some(ctx.caller.client), self.env.now());
+                self.leases.until_terms_end(own, false, now).await;
+                let holders = clients.into_iter().map(|client| (client, inode));
+                self.ask_for_unused(holders.collect(), deadline).await?;
+                ctx.released.push(inode);
+            }
             Need::Locks { inode, client } => {
                 let are_stored = self.ask_for_locks(inode, client, deadline).await?;
                 ctx.locks_are_kept = !are_stored;
@@ -554,8 +478,51 @@ impl Namespace {
         ctx.admissions.push(Arc::new(admission));
         Ok(())
     }
+}
 
-    pub(crate) fn wake_collector(&self, ctx: &Context<'_>) {
+impl Server for Namespace {
+    fn store(&self) -> &LeasedKv {
+        &self.kv
+    }
+
+    fn context<'a>(&'a self, caller: &'a Caller, fresh: InodeId) -> Context<'a> {
+        Context {
+            env: &self.env,
+            caller,
+            node: self.cluster.node(),
+            now_ns: self.clock.now(&self.env),
+            fresh,
+            more_inodes: Vec::new(),
+            seed: self.env.random_u64(),
+            routing: self.cluster.routing(),
+            picker: &self.picker,
+            asked: None,
+            admissions: Vec::new(),
+            queued: AtomicBool::new(false),
+            has_tasks: AtomicBool::new(false),
+            replayed: AtomicBool::new(false),
+            hides_names: AtomicBool::new(false),
+            released: Vec::new(),
+            locks_are_kept: false,
+            is_short: self.kv.is_short(),
+            open_elsewhere: Arc::new(self.leases.open_elsewhere()),
+        }
+    }
+
+    fn satisfy<'a>(
+        &'a self,
+        ctx: &'a mut Context<'_>,
+        need: Need,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), MetaError>> {
+        Box::pin(self.provide(ctx, need, deadline))
+    }
+
+    fn end_session(&self, inode: InodeId, session: SessionId) -> Box<dyn Attempt + Send> {
+        Box::new(EndLost { inode, session })
+    }
+
+    fn wake(&self, ctx: &Context<'_>) {
         if ctx.queued.load(Ordering::Relaxed) {
             self.garbage.notify_one();
         }
@@ -563,17 +530,6 @@ impl Namespace {
             self.tasks.iter().for_each(Notify::notify_one);
             self.pause_ended.notify_waiters();
         }
-    }
-}
-
-/// The caller of an operation that a server runs by itself, for a client or for none.
-pub(crate) fn own_caller(client: ClientId) -> Caller {
-    Caller {
-        client,
-        request: RequestId(0),
-        identity: Identity::root(),
-        grant: None,
-        fields: RequestFields::default(),
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use common::env::Env;
 use kv::{ConflictSets, KeyRange, faulty::FaultyKv, mem::MemKv};
-use meta::ops::Operation;
+use meta::operation::Operation;
 use types::{
     id::InodeId,
     rpc::meta::{

@@ -6,7 +6,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use kv::{ConflictSets, KeyRange};
 use meta::{
-    ops::{Context, Operation, attempt},
+    operation::{Context, Operation, attempt},
     rules::chain_picker::ChainPicker,
     store::{
         dentry, directory_times,
@@ -94,6 +94,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         replayed: AtomicBool::new(false),
         hides_names: AtomicBool::new(false),
         has_tasks: Default::default(),
+        released: Vec::new(),
         locks_are_kept: false,
         is_short: false,
         open_elsewhere: Arc::default(),

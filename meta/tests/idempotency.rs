@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use meta::{background::prune, ops::Operation};
+use meta::{background::prune, operation::Operation};
 use types::{
     envelope::RequestFields,
     id::LockOwner,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meta::ops::Operation;
+use meta::operation::Operation;
 use types::{
     grant::{Grant, Tree},
     id::{InodeId, ROOT_INODE as ROOT},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use meta::filesets::limits::cache_trimmer::CacheTrimmer;
+use meta::filesets::keeper::cache_trimmer::CacheTrimmer;
 use types::{
     id::{ChainId, InodeId, SessionId},
     lease::Fact,

@@ -9,8 +9,8 @@ use types::{
     rpc::{
         Caller,
         meta::{
-            AttrChange, Close, CloseRequest, Edit, EditChange, JournalEntry, LengthReport, Open,
-            OpenRequest, Run, RunRequest, SetAttr, Sync, SyncRequest,
+            AttrChange, Close, CloseRequest, Edit, EditChange, LengthReport, Open, OpenRequest,
+            Run, RunRequest, SetAttr, Sync, SyncRequest,
         },
     },
     status::{Status, StatusCode},
@@ -58,47 +58,7 @@ async fn reports_raise_the_length_and_never_lower_it() {
     check(&*world.kv).await;
 }
 
-#[tokio::test]
-async fn several_sessions_end_with_one_request() {
-    let world = World::new().await;
-    let mut requests = Vec::new();
-    for name in ["a", "b", "c"] {
-        let file = world.file(ROOT, name).await;
-        let (session, opened) = world.open(file.id).await.unwrap();
-        requests.push(CloseRequest {
-            inode: file.id,
-            session,
-            length: Some(report(7, &opened)),
-            keeps_removed: false,
-            edits: Vec::new(),
-        });
-    }
-    // Twice the same file, or one that does not exist. These are left out.
-    let (session, _) = world.open(requests[0].inode).await.unwrap();
-    let again = CloseRequest {
-        session,
-        length: None,
-        ..requests[0].clone()
-    };
-    let unknown = CloseRequest {
-        inode: InodeId(1 << 40),
-        ..again.clone()
-    };
-    requests.insert(1, unknown);
-    requests.push(again);
-    let entries = Vec::from_iter(requests.into_iter().map(JournalEntry::Close));
-    assert_eq!(
-        world
-            .batch(&world.caller(&Identity::root()), &entries)
-            .await,
-        [true, false, true, true, false]
-    );
-    assert_eq!(world.lookup(ROOT, "c").await.unwrap().length(), 7);
-    assert_eq!(scan(&*world.kv, b"INOS").await.len(), 1);
-    check(&*world.kv).await;
-}
-
-/// The version in the inode decides, also for a request with a new id (protocol JN3).
+/// The version in the inode decides, also for a request with a new id (protocol CL14).
 #[tokio::test]
 async fn an_edit_runs_once_and_only_for_the_owner_and_never_after_a_later_change() {
     let (world, root) = (World::new().await, Identity::root());
@@ -107,23 +67,19 @@ async fn an_edit_runs_once_and_only_for_the_owner_and_never_after_a_later_change
         mode: Some(mode),
         ..AttrChange::default()
     };
-    let entry = |file: &Inode, mode| {
-        [JournalEntry::Report(SyncRequest {
-            inode: file.id,
-            session: Some(session),
-            length: Some(report(0, file)),
-            durable: false,
-            edits: vec![Edit::new(
-                file,
-                EditChange::Attributes(chmod(mode)),
-                world.env.wall().0,
-            )],
-        })]
+    let entry = |file: &Inode, mode| SyncRequest {
+        inode: file.id,
+        session: Some(session),
+        length: Some(report(0, file)),
+        durable: false,
+        edits: vec![Edit::new(
+            file,
+            EditChange::Attributes(chmod(mode)),
+            world.env.wall().0,
+        )],
     };
-    // After a commit with an unknown result, the retry can find that the entry has run.
-    let has_faults = std::env::var_os("PENSTOCK_FDB_FAULTS").is_some();
-    let mode_after = async |who: &Identity, entry: &[JournalEntry]| {
-        assert!(world.batch(&world.caller(who), entry).await == [true] || has_faults);
+    let mode_after = async |who: &Identity, report: &SyncRequest| {
+        world.run_as::<Sync>(who, report.clone()).await.unwrap();
         world.get(file.id).await.unwrap().mode
     };
     let first = entry(&file, 0o777);
@@ -140,9 +96,6 @@ async fn an_edit_runs_once_and_only_for_the_owner_and_never_after_a_later_change
     let third = entry(&world.get(file.id).await.unwrap(), 0o700);
     assert_eq!(mode_after(&root, &third).await, 0o700);
     assert_eq!(mode_after(&root, &first).await, 0o700);
-    let caller = world.caller(&root);
-    assert!(world.batch(&caller, &first).await == [true] || has_faults);
-    assert_eq!(world.batch(&caller, &first).await, [false]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -22,7 +22,7 @@ use meta::{
         gc::{Collector, CollectorTiming},
         prune::ResultPruner,
     },
-    ops::Operation,
+    operation::Operation,
     remote::{chunks::MemChunks, cluster::Cluster},
     rules::chain_picker::{ChainPicker, DEFAULT_TABLE},
     service::{Namespace, merge::Merged},
@@ -42,9 +42,9 @@ use types::{
         Caller,
         meta::{
             AttrChange, Close, CloseRequest, Create, CreateReply, CreateRequest, GetAttr,
-            InodeRequest, JournalEntry, LengthReport, Lookup, MakeNodeRequest, Mkdir, MkdirRequest,
-            NameRequest, Open, OpenRequest, ReadDir, ReadDirReply, ReadDirRequest, Rename,
-            RenameMode, RenameRequest, SetAttrRequest, Unlink, UnlinkRequest,
+            InodeRequest, LengthReport, Lookup, MakeNodeRequest, Mkdir, MkdirRequest, NameRequest,
+            Open, OpenRequest, ReadDir, ReadDirReply, ReadDirRequest, Rename, RenameMode,
+            RenameRequest, SetAttrRequest, Unlink, UnlinkRequest,
         },
         mgmtd::{DiskSpace, DiskTimes, SpaceReply},
     },
@@ -397,14 +397,6 @@ impl World {
             namespace.change::<M>(caller, deadline, request).await
         });
         result.await.map_err(code)
-    }
-
-    /// Runs a batch of the journal. Returns which entries have run.
-    pub(crate) async fn batch(&self, caller: &Caller, entries: &[JournalEntry]) -> Vec<bool> {
-        let ran = self.with_retries(|namespace| async move {
-            namespace.run_batch(caller, self.deadline(), entries).await
-        });
-        ran.await.unwrap().iter().map(Option::is_some).collect()
     }
 
     pub(crate) async fn mkdir(&self, parent: InodeId, name: &str) -> InodeId {

@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use meta::{
-    ops::Operation,
+    operation::Operation,
     remote::chunks::{Chunks as _, Step},
     store::inode,
 };

@@ -14,3 +14,4 @@ pub mod run;
 pub mod second_mount;
 pub mod tree;
 pub mod wait;
+pub mod writer;

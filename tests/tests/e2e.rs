@@ -9,6 +9,7 @@ mod build;
 mod cache_directories;
 mod check;
 mod clocks;
+mod closing;
 mod copy;
 mod crash;
 mod databases;

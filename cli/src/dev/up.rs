@@ -33,8 +33,8 @@ use crate::{
     out,
 };
 
-/// How long the mount may take to write and read one small file. Programs that look up the files of
-/// a dead mount can block the directory until its write leases end (protocol DU2).
+/// How long the mount may take to write and read one small file. Below level 2, programs that look
+/// up the files of a dead mount can block the directory until its leases end (protocol CL17).
 const CHECK_LIMIT: Duration = types::lease::SILENCE_LIMIT.saturating_add(Duration::from_secs(15));
 
 /// Runs the command.

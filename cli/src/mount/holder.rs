@@ -69,7 +69,7 @@ const KILL_TIME: Duration = Duration::from_millis(1);
 /// How long a new program may take until it serves.
 const TRIAL_LIMIT: Duration = Duration::from_secs(60);
 /// How long a new program may take until it serves, if another holder can continue. After 20 s, the
-/// mount would lose its write leases (protocol LE12).
+/// mount would count as cut off (protocol LE12).
 const SHARED_TRIAL_LIMIT: Duration = Duration::from_secs(15);
 /// How long the last holder waits for another one before it unmounts what pods still use.
 const FOLLOWER_LIMIT: Duration = Duration::from_secs(15);

@@ -1,5 +1,5 @@
 //! What all parts of the file layer use: the connection to the cluster, the cache, and the tables
-//! of open files, handles and locks.
+//! of open files and handles.
 
 pub(crate) mod layers;
 pub(crate) mod requests;
@@ -8,15 +8,12 @@ use std::{
     collections::{BTreeSet, VecDeque},
     ops::Range,
     pin::{Pin, pin},
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU32, AtomicU64},
-    },
+    sync::{Arc, OnceLock, atomic::AtomicU32},
     task::Poll,
     time::Duration,
 };
 
-use client::{Client, MetaLeases, Reply, Since, StorageClient};
+use client::{Client, MetaLeases, Reply, StorageClient};
 use common::{
     buf::BufPool,
     env::{Env, Instant},
@@ -38,22 +35,20 @@ use types::{
 };
 
 use crate::{
-    cache::Cache,
+    cache::{
+        Cache,
+        inode::{InodeState, Phase},
+    },
     operation,
     page_cache::PageCache,
     tables::{
         background::{Background, Resuming},
-        closings::{Closing, Closings},
         data_sets::Uses,
-        handles::{Access, FileHandle, FileRecord, HandleId, Handles, Writer, WriterState},
-        journal::Journal,
-        just_written::JustWritten,
-        lock_table::LockTable,
+        handles::{Access, FileHandle, FileRecord, HandleId, Handles, WriterState},
         open_file::{HeldSession, OpenFile, OpenFiles, SessionRecord},
         read_ahead::ReadAhead,
         recent::RecentInodes,
-        removals::Removals,
-        unsettled::Unsettled,
+        under_way::{UnderWay, Work},
         user_limits::UserLimits,
         write_errors::{SeenErrors, WriteErrors},
     },
@@ -74,20 +69,17 @@ pub(crate) struct Context {
     pub(crate) page_cache: Option<Arc<dyn PageCache>>,
     pub(crate) files: OpenFiles,
     pub(crate) handles: Handles,
-    pub(crate) lock_table: LockTable,
     pub(crate) user_limits: UserLimits,
     pub(crate) background: Background,
     pub(crate) recently_closed: RecentInodes,
-    pub(crate) closings: Arc<Closings>,
-    pub(crate) journal: Journal,
-    pub(crate) removals: Arc<Removals>,
+    /// The inodes whose names the last requests have changed.
+    pub(crate) recently_renamed: RecentInodes,
+    pub(crate) under_way: Arc<UnderWay>,
     pub(crate) errors: WriteErrors,
     pub(crate) resuming: Resuming,
-    pub(crate) unsettled: Arc<Unsettled>,
     /// See `FileSystem::set_time_limit`.
     pub(crate) time_limit: OnceLock<Duration>,
     pub(crate) read_ahead: ReadAhead,
-    pub(crate) just_written: JustWritten,
     /// The directories that programs have named as the sources of clones lately, each with a
     /// secret.
     pub(crate) clone_sources: Mutex<VecDeque<(u128, InodeId)>>,
@@ -121,23 +113,19 @@ impl Context {
         let uses = Arc::new(Uses::new(&client.env));
         Arc::new(Self {
             read_ahead: ReadAhead::new(&client, &uses),
-            just_written: JustWritten::default(),
             clone_sources: Mutex::default(),
             uses,
             page_cache,
             files: OpenFiles::new(&cache, &client.handover),
             cache,
             handles: Handles::new(&client.handover),
-            lock_table: LockTable::new(&client.handover),
             user_limits: UserLimits::new(user_operations_max),
             background: Background::default(),
             recently_closed: RecentInodes::default(),
-            closings: Arc::default(),
-            journal: Journal::default(),
-            removals: Arc::default(),
+            recently_renamed: RecentInodes::default(),
+            under_way: Arc::default(),
             errors: WriteErrors::new(&client.handover),
             resuming: Resuming::default(),
-            unsettled: Arc::default(),
             time_limit: OnceLock::new(),
             disconnected: connection.0.signal(),
             connection,
@@ -151,29 +139,22 @@ impl Context {
         }
     }
 
-    /// To be called before a part of a close is left to the background. `disconnect` waits for it
-    /// too.
-    pub(crate) fn closing(&self, inode: InodeId) -> Closing {
-        self.closings.begin(inode, self.background.count())
-    }
-
-    /// Runs a part of the close of a file in a task of its own.
-    pub(crate) fn start_closing(
+    /// Runs a part of the release of a file in a task of its own. `disconnect` waits for it too.
+    pub(crate) fn start_release(
         &self,
         inode: InodeId,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        let closing = self.closing(inode);
-        let _task = self.env().spawn("close", async move {
+        let releasing = self.under_way.begin(Work::Release, inode);
+        self.background.start(self.env(), "close", async move {
             work.await;
-            drop(closing);
+            drop(releasing);
         });
     }
 
     /// Whether a program has just closed a descriptor of a file, and its handle is still open.
     pub(crate) fn awaits_release(&self, file: &OpenFile) -> bool {
-        let flushed = *file.flushed.lock();
-        flushed.is_some_and(|(handle, at)| self.may_be_released(handle, at))
+        self.may_be_released(file.state.get(InodeState::phase))
     }
 
     /// Waits for the writes to a file that programs have put into rings so far (protocol HM6).
@@ -184,18 +165,21 @@ impl Context {
                 Box::pin(rings.until_begun()).await;
             }
         }
-        self.unsettled.until_written(inode).await;
+        self.under_way
+            .until_earlier_end(Work::RingWrite, inode)
+            .await;
     }
 
-    fn may_be_released(&self, handle: u64, at: Instant) -> bool {
-        self.env().now() < at + RELEASE_LIMIT && self.handles.file(HandleId(handle)).is_ok()
+    fn may_be_released(&self, phase: Phase) -> bool {
+        matches!(phase, Phase::Flushed { handle, at }
+            if self.env().now() < at + RELEASE_LIMIT && self.handles.file(HandleId(handle)).is_ok())
     }
 
     /// Waits until that handle is closed, or seems to have other descriptors.
     pub(crate) async fn until_released(&self, inode: InodeId) {
         let file = self.files.get(inode);
-        let flushed = file.and_then(|file| *file.flushed.lock());
-        while flushed.is_some_and(|(handle, at)| self.may_be_released(handle, at)) {
+        let phase = file.map(|file| file.state.get(InodeState::phase));
+        while phase.is_some_and(|phase| self.may_be_released(phase)) {
             self.env().sleep(RELEASE_CHECK).await;
         }
     }
@@ -346,8 +330,6 @@ impl Context {
         if let Ok(guard) = file.exchange.try_lock() {
             return Ok(guard);
         }
-        // The earlier request may be waiting for others to share its commit.
-        self.journal.hurry.notify_one();
         operation::wait(self.env(), file.exchange.lock()).await
     }
 
@@ -377,7 +359,6 @@ impl Context {
     pub(crate) async fn invalidate_pages(&self, user: u32, inode: InodeId) {
         // First, so that the page cache does not get old data again.
         self.read_ahead.forget(inode);
-        self.just_written.forget(inode);
         if let Some(cache) = &self.page_cache {
             cache.invalidate(user, inode).await;
         }
@@ -385,15 +366,12 @@ impl Context {
 
     /// See `FileSystem::cached`.
     pub(crate) fn cached(&self, inode: InodeId) -> Option<Reply<Inode>> {
-        let (value, since) = self.own_attributes(inode).or_else(|| {
-            let page_cache = self.page_cache.as_ref();
-            let is_written =
-                self.is_written(inode) || page_cache.is_some_and(|it| it.has_writer(inode));
-            (!is_written).then(|| {
-                self.cache
-                    .valid(inode, |known, since| (known.clone(), since))
-            })?
-        })?;
+        let (value, since) = match self.files.get(inode).filter(|file| file.has_writers()) {
+            Some(file) => file.own_attributes(self.leases())?,
+            None => self
+                .cache
+                .valid(inode, |known, since| (known.clone(), since))?,
+        };
         Some(Reply { value, since })
     }
 
@@ -422,8 +400,8 @@ impl Context {
         let (access, session) = (open.access, open.session);
         let runs = session.filter(|_| access == Access::Execute);
         let session = session.filter(|_| access.writes());
-        let writer = session.map(|session| note.writer(self.client.id, session));
-        if let Some(Writer::Open(session) | Writer::Ending(session)) = writer {
+        let session = session.map(|first| note.session(self.client.id, first));
+        if let Some(session) = session {
             file.state
                 .apply(|it| it.add_session(session, &open.identity));
         }
@@ -431,8 +409,6 @@ impl Context {
             id: open.handle,
             allowance: Mutex::default(),
             kept,
-            seed: AtomicU64::new(note.seed()),
-            is_closed: AtomicBool::new(note.is_closed()),
             errors,
             runs,
             file,
@@ -441,7 +417,7 @@ impl Context {
             can_read: access.reads(),
             can_write: session.is_some(),
             numbers: AtomicU32::new(1),
-            writer: RwLock::new(writer.unwrap_or(Writer::Closed)),
+            session: RwLock::new(session),
         });
         if self.handles.add_file(handle.clone()) {
             Ok(handle)
@@ -450,33 +426,12 @@ impl Context {
         }
     }
 
-    /// See `FileSystem::own_attributes`.
-    pub(crate) fn own_attributes(&self, inode: InodeId) -> Option<(Inode, Since)> {
-        self.files.get(inode)?.own_attributes(self.leases())
-    }
-
     /// Notes for the next process that a session has to be ended when the file is closed.
     pub(crate) fn keep_session(&self, inode: InodeId, session: SessionId) -> HeldSession {
         let handover = &self.client.handover;
         HeldSession {
             id: session,
             kept: handover.keep(Kind::Session, &SessionRecord { inode, id: session }),
-        }
-    }
-
-    /// An open file through which a program is about to write.
-    ///
-    /// # Errors
-    /// `BadSession` when the handle is not open; `Stale` when a lock of the file has ended on which
-    /// a program may rely.
-    pub(crate) fn writable(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
-        self.client.meta.check_admitted()?;
-        let open = self.handles.file(handle)?;
-        let losses = || self.losses();
-        if self.lock_table.has_lost(open.file.inode, losses) {
-            Err(lock_has_ended(&open.file))
-        } else {
-            Ok(open)
         }
     }
 
@@ -490,12 +445,4 @@ impl Context {
 pub(crate) fn disconnected() -> Status {
     let message = "this client has disconnected from the cluster";
     Status::new(StatusCode::BadSession, message)
-}
-
-pub(crate) fn lock_has_ended(file: &OpenFile) -> Status {
-    let message = format!(
-        "a lock on inode {} has ended, because this client was cut off from the cluster; unlock the file and lock it again",
-        file.inode
-    );
-    Status::new(StatusCode::Stale, message).refused()
 }

@@ -30,24 +30,23 @@
 //! ```
 //!
 //! `FileSystem` has the operations (`ops`). They use the parts of the file layer (`parts`), such as
-//! `write`, `sessions` and `locks`, which share a `context`: the connection, the `cache` of names
+//! `write`, `close` and `locks`, which share a `context`: the connection, the `cache` of names
 //! and attributes, and the `tables` of open files. All steps of an operation share one time limit
 //! (`operation`).
 //!
 //! Most operations return boxed futures, so that this crate compiles their code, and not each
 //! program that uses them.
 //!
-//! Invariants: `write` and `sync` return only after the chunks are durable on every serving
-//! replica. Attributes of a file that is written here always include all writes that are on the
-//! chains. If chains are away, or if no other client uses the file, the length also includes
-//! buffered data.
+//! Invariants: `write`, `flush` and `sync` return only after the chunks are durable on every
+//! serving replica. Attributes of a file that is written here always include all writes that are on
+//! the chains. If chains are away, or if this client has a lease, the length also includes buffered
+//! data.
 #![warn(missing_docs)]
 
 mod cache;
-mod closes;
+mod close;
 mod context;
 mod errno;
-mod lock_requests;
 mod locks;
 mod metrics;
 mod operation;
@@ -57,8 +56,6 @@ mod parts;
 mod quotas;
 mod read;
 mod reports;
-mod rights;
-mod sessions;
 mod tables;
 mod takeover;
 mod workers;
@@ -83,7 +80,7 @@ use types::{
     timeouts::SEND_LIMIT,
 };
 
-use self::{rights::UnusedRights, workers::Reporter};
+use self::{locks::upkeep::UnusedRights, workers::Reporter};
 use crate::{
     context::{Context, EndOnDrop},
     parts::Parts,
@@ -112,8 +109,9 @@ pub use self::{
     tables::{
         budget::{Budget, Portion, Route},
         handles::{Access, HandleId},
-        unsettled::{Barrier, HeldBack, RingWrite, WriteRings},
+        under_way::WorkGuard,
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
+        write_rings::{Barrier, WriteRings},
     },
     takeover::Resumed,
 };
@@ -240,21 +238,21 @@ impl FileSystem {
         let reporter = Reporter::new(Arc::downgrade(&self.parts));
         let shutdown = self.parts.workers.0.signal();
         let _reporter = Workers::default().start(self.env(), shutdown.clone(), reporter);
-        let rights = UnusedRights::new(Arc::downgrade(&self.parts.rights));
+        let rights = UnusedRights::new(Arc::downgrade(&self.parts.locks));
         let _rights = Workers::default().start(self.env(), shutdown, rights);
     }
 
     /// Disconnects from the cluster: closes all handles, releases all locks, and ends the session
-    /// of the client. Returns after 77 s at the latest. After that, all operations fail with
-    /// `BadSession`.
+    /// of the client. After that, all operations fail with `BadSession`.
     ///
     /// It first waits up to 10 s for the work that runs in [`operation`](Self::operation), and
     /// refuses new work there. It does not wait for other calls, which may fail with `BadSession`,
     /// except for writes: it closes a file after the writes that are under way, and reports their
     /// length.
     ///
-    /// **Buffered data is lost if its chains do not take it within 60 s.** The result names these
-    /// files, and those with lost data that no [`sync`](Self::sync) has reported.
+    /// **Buffered data is lost if its chains do not take it within 60 s.** Only a client without
+    /// a [time limit](Self::set_time_limit) waits longer. The result names these files, and those
+    /// with lost data that no [`sync`](Self::sync) has reported.
     pub fn disconnect<'a>(&'a self) -> BoxFuture<'a, Vec<Unwritten>> {
         Box::pin(async move {
             let (ctx, env) = (&*self.ctx, self.env());
@@ -271,22 +269,7 @@ impl FileSystem {
                 ctx.user_limits.end();
                 tracing::warn!("operations are still under way");
             }
-            let deadline = env.now() + CLOSE_LIMIT;
-            // The data of the previous process is not in the buffers before that.
-            let _late = env.timeout_at(deadline, self.all_resumed()).await.is_err();
-            self.parts
-                .locks
-                .release_locks_later(ctx.lock_table.end_all());
-            for handle in ctx.handles.remove_all() {
-                self.parts.closes.close_later(handle);
-            }
-            ctx.closings.hurry();
-            let closed = env.timeout_at(deadline, ctx.background.idle());
-            if closed.await.is_err() {
-                tracing::error!(
-                    "gave up closing files at the metadata servers; their sessions will expire"
-                );
-            }
+            self.parts.closes.release_all(env.now() + CLOSE_LIMIT).await;
             let unwritten = self.left_unwritten().await;
             self.parts.usage.report_uses().await;
             // First, so that no write is acknowledged after the metadata servers have determined
@@ -360,19 +343,9 @@ impl FileSystem {
         self.ctx.time_limit()
     }
 
-    /// From now on, each close of a file waits until the chains have its data, also if only this
-    /// client uses the file.
-    pub fn sync_on_close(&self) {
-        self.sync_attributes();
-        self.parts
-            .closes
-            .may_be_early
-            .store(false, Ordering::Relaxed);
-    }
-
     /// From now on, each change of attributes is committed before it returns.
     pub fn sync_attributes(&self) {
-        self.parts.closes.may_edit.store(false, Ordering::Relaxed);
+        self.parts.may_defer_edits.store(false, Ordering::Relaxed);
     }
 
     /// Runs `work` as one operation: all its requests to servers share one time limit of 60 s, and

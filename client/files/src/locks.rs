@@ -5,13 +5,26 @@
 //!
 //! Many programs on one machine may wait for the same lock. One of them asks the metadata server,
 //! which answers when the lock is free, and the others wait for that one.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `operations` | what programs call |
+//! | `table` | which locks this client has; no I/O |
+//! | `requests` | changes of locks at the metadata server |
+//! | `managed` | locks that this client manages by itself |
+//! | `upkeep` | the regular work in the background |
 
-pub(crate) mod managed;
+mod managed;
+mod operations;
+pub(crate) mod requests;
+pub(crate) mod table;
+pub(crate) mod upkeep;
 
 use std::{collections::BTreeMap, fmt, pin::pin, sync::Arc, time::Duration};
 
 use client::Requester;
 use common::{backoff::Backoff, sync::Mutex, trace};
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use types::{
     id::InodeId,
@@ -22,16 +35,18 @@ use types::{
     user::Identity,
 };
 
+use self::{
+    requests::{ALL, LockRequests},
+    table::{LockTable, OwnerOnFile},
+};
 use crate::{
     context::Context,
-    lock_requests::{ALL, LockRequests},
     operation,
     reports::Reports,
     tables::{
         handles::{FileHandle, HandleId},
-        lock_table::OwnerOnFile,
+        open_file::OpenFile,
     },
-    write::Writes,
 };
 
 /// Pauses between attempts to take a lock that another owner holds.
@@ -104,6 +119,16 @@ impl fmt::Debug for OnConflict<'_> {
     }
 }
 
+/// The buffered writes, for which locks wait. They lie above this module, because appends take
+/// locks themselves.
+pub(crate) trait BufferedData: fmt::Debug + Send + Sync {
+    /// Waits until the chains have what was written to a file, as long as the operation may.
+    fn write_back<'a>(&'a self, file: &'a Arc<OpenFile>) -> BoxFuture<'a, Result<(), Status>>;
+
+    /// Waits without a time limit until other clients can see what was written to a file.
+    fn until_visible<'a>(&'a self, file: &'a Arc<OpenFile>) -> BoxFuture<'a, ()>;
+}
+
 /// Takes and releases locks on ranges of files, so that each owner sees what earlier ones have
 /// written.
 #[derive(Debug)]
@@ -111,7 +136,8 @@ pub(crate) struct Locks {
     ctx: Arc<Context>,
     reports: Arc<Reports>,
     lock_requests: Arc<LockRequests>,
-    writes: Arc<Writes>,
+    pub(crate) table: Arc<LockTable>,
+    writes: Box<dyn BufferedData>,
     lock_queues: LockQueues,
 }
 
@@ -120,15 +146,32 @@ impl Locks {
         ctx: &Arc<Context>,
         reports: &Arc<Reports>,
         lock_requests: &Arc<LockRequests>,
-        writes: &Arc<Writes>,
+        writes: Box<dyn BufferedData>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
             reports: reports.clone(),
             lock_requests: lock_requests.clone(),
-            writes: writes.clone(),
+            table: lock_requests.table.clone(),
+            writes,
             lock_queues: LockQueues::default(),
         })
+    }
+
+    /// An open file through which a program is about to write.
+    ///
+    /// # Errors
+    /// `BadSession` when the handle is not open; `Stale` when a lock of the file has ended on which
+    /// a program may rely.
+    pub(crate) fn writable(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
+        self.ctx.client.meta.check_admitted()?;
+        let open = self.ctx.handles.file(handle)?;
+        let losses = || self.ctx.losses();
+        if self.table.has_lost(open.file.inode, losses) {
+            Err(lock_has_ended(&open.file))
+        } else {
+            Ok(open)
+        }
     }
 
     /// Waits until older locks of a holder are released.
@@ -140,7 +183,7 @@ impl Locks {
     ) -> Result<(), Status> {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let deadline = self.ctx.env().now() + self.ctx.time_limit();
-        while self.ctx.lock_table.is_ending(holder) {
+        while self.table.is_ending(holder) {
             if self.ctx.env().now() >= deadline && matches!(on_conflict, OnConflict::Fail) {
                 let message =
                     "an earlier lock is released only after the data of the file is written";
@@ -158,7 +201,7 @@ impl Locks {
         let deadline = self.ctx.env().now() + CLOSE_LIMIT;
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
-            let now = self.ctx.lock_table.ended_before(inode);
+            let now = self.table.ended_before(inode);
             if now.is_some() || self.ctx.env().now() >= deadline {
                 return now != ended;
             }
@@ -260,12 +303,12 @@ impl Locks {
         change: LockChange,
     ) {
         let (this, handle) = (self.clone(), handle.clone());
-        let request = self.ctx.lock_table.last_request(holder);
+        let request = self.table.last_request(holder);
         let background = &self.ctx.background;
         background.start(self.ctx.env(), "unlock", async move {
             this.collect_writes(handle.identity.uid, holder.0).await;
             this.writes.until_visible(&handle.file).await;
-            if this.ctx.lock_table.last_request(holder) == request {
+            if this.table.last_request(holder) == request {
                 this.lock_requests.release(holder, change).await;
             }
         });
@@ -277,7 +320,7 @@ impl Locks {
         self: &Arc<Self>,
         holder: OwnerOnFile,
     ) -> Result<(), Status> {
-        if !self.ctx.lock_table.end(holder) {
+        if !self.table.end(holder) {
             return Ok(());
         }
         let this = self.clone();
@@ -287,7 +330,7 @@ impl Locks {
                 .change_lock(&Identity::of_client(), holder, ALL)
                 .await
             {
-                Ok(()) => this.ctx.lock_table.ended(holder),
+                Ok(()) => this.table.ended(holder),
                 Err(_) => this.release_locks_later(vec![holder]),
             }
             Ok(())
@@ -299,7 +342,7 @@ impl Locks {
     /// Releases the locks of an owner in the background, once the data of the file is on the
     /// chains.
     pub(crate) fn release_locks_when_written(self: &Arc<Self>, holder: OwnerOnFile) {
-        if self.ctx.lock_table.end(holder) {
+        if self.table.end(holder) {
             self.release_locks_later(vec![holder]);
         }
     }
@@ -309,7 +352,7 @@ impl Locks {
     pub(crate) fn release_locks_later(self: &Arc<Self>, holders: Vec<OwnerOnFile>) {
         for holder in holders {
             let this = self.clone();
-            self.ctx.start_closing(holder.0, async move {
+            self.ctx.start_release(holder.0, async move {
                 this.release_locks(holder).await;
             });
         }
@@ -329,7 +372,7 @@ impl Locks {
             self.writes.until_visible(file).await;
         }
         self.lock_requests.release(holder, ALL).await;
-        self.ctx.lock_table.ended(holder);
+        self.table.ended(holder);
     }
 
     /// Waits a little, and then calls `check_waiting`.
@@ -359,4 +402,12 @@ impl Locks {
             OnConflict::Wait(_) | OnConflict::Fail => Ok(()),
         }
     }
+}
+
+pub(crate) fn lock_has_ended(file: &OpenFile) -> Status {
+    let message = format!(
+        "a lock on inode {} has ended, because this client was cut off from the cluster; unlock the file and lock it again",
+        file.inode
+    );
+    Status::new(StatusCode::Stale, message).refused()
 }

@@ -10,8 +10,7 @@ const READ_AHEAD: &str = "client_read_ahead_bytes_total";
 const FAILED_REPORTS: &str = "client_failed_length_reports_total";
 /// Memory of data that programs have written and that is not on the chains yet.
 const BUFFERED: &str = "client_buffered_bytes";
-/// Requests to metadata servers for which programs on a mount have waited, by reason: the method,
-/// or `journal` for earlier changes of attributes.
+/// Requests to metadata servers for which programs on a mount have waited, by reason: the method.
 const AWAITED: &str = "client_awaited_requests_total";
 
 pub(crate) fn fetched(count: usize) {

@@ -50,6 +50,15 @@ pub(crate) async fn run_for<F: Future>(origin: Arc<Origin>, operation: F) -> F::
     OPERATION.scope(now, operation).await
 }
 
+/// Runs a step whose requests the next process does not repeat under their ids.
+pub(crate) async fn without_origin<F: Future>(step: F) -> F::Output {
+    let now = Operation {
+        origin: None,
+        ..current()
+    };
+    OPERATION.scope(now, step).await
+}
+
 /// Gives `work`, which will run in another task, the time limit and the origin of the current
 /// operation.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {

@@ -7,7 +7,6 @@ pub(crate) mod directory;
 pub(crate) mod duplicate;
 pub(crate) mod file;
 mod filesets;
-pub(crate) mod lock;
 pub(crate) mod names;
 pub(crate) mod notices;
 pub(crate) mod paths;

@@ -5,8 +5,6 @@ use std::fmt;
 use futures::future::BoxFuture;
 use types::{id::InodeId, lease::Fact};
 
-use crate::cache::inode::ContentStamp;
-
 /// A cache of file contents above the file layer, such as the kernel's page cache of a mount. Other
 /// clients may change the data that it holds.
 pub trait PageCache: fmt::Debug + Send + Sync {
@@ -32,15 +30,6 @@ pub trait PageCache: fmt::Debug + Send + Sync {
     /// Returns when no program uses any more what other clients are about to change.
     fn notified<'a>(&'a self, _changes: &'a [Fact]) -> BoxFuture<'a, ()> {
         Box::pin(async {})
-    }
-
-    /// Only this client has written a file since it had the first content, and it has the second
-    /// one now. The writes went through this cache, or it was told of them (`written_past`).
-    fn written_here(&self, _inode: InodeId, _before: ContentStamp, _now: ContentStamp) {}
-
-    /// Whether the cache may have changed pages of a file.
-    fn has_writer(&self, _inode: InodeId) -> bool {
-        false
     }
 
     /// The last known path of a file, for messages about it.

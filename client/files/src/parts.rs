@@ -3,15 +3,12 @@
 use std::sync::{Arc, atomic::AtomicBool};
 
 use crate::{
-    closes::Closes,
+    close::Closes,
     context::{Context, EndOnDrop},
-    lock_requests::LockRequests,
-    locks::Locks,
+    locks::{Locks, requests::LockRequests},
     quotas::Quotas,
     read::{Reads, prefetch::Prefetch, usage::Usage},
     reports::Reports,
-    rights::Rights,
-    sessions::Sessions,
     takeover::Takeover,
     write::{Writes, free_space::SpaceCheck},
 };
@@ -24,19 +21,19 @@ pub(crate) struct Parts {
     pub(crate) prefetch: Arc<Prefetch>,
     pub(crate) space: Arc<SpaceCheck>,
     pub(crate) reports: Arc<Reports>,
-    pub(crate) sessions: Arc<Sessions>,
     pub(crate) lock_requests: Arc<LockRequests>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) locks: Arc<Locks>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) closes: Arc<Closes>,
-    pub(crate) rights: Arc<Rights>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) takeover: Arc<Takeover>,
     /// Ends the workers.
     pub(crate) workers: EndOnDrop,
     /// Whether paths lead through directories that were found a moment ago.
     pub(crate) remembers_directories: AtomicBool,
+    /// Whether changes of attributes may return before they are committed.
+    pub(crate) may_defer_edits: AtomicBool,
 }
 
 impl Parts {
@@ -45,32 +42,29 @@ impl Parts {
         let prefetch = Prefetch::new(ctx);
         let space = SpaceCheck::new(ctx);
         let reports = Reports::new(ctx);
-        let sessions = Sessions::new(ctx, &reports);
         let lock_requests = LockRequests::new(ctx);
-        let writes = Writes::new(ctx, &lock_requests, &space, &reports, &sessions);
-        let locks = Locks::new(ctx, &reports, &lock_requests, &writes);
+        let writes = Writes::new(ctx, &lock_requests, &space, &reports);
+        let locks = Locks::new(ctx, &reports, &lock_requests, Box::new(writes.clone()));
         let quotas = Quotas::new(ctx, &writes);
-        let closes = Closes::new(ctx, &space, &reports, &sessions, &writes, &locks);
-        let rights = Rights::new(ctx, &writes, &locks, &quotas);
+        let closes = Closes::new(ctx, &reports, &writes, &locks);
         let reads = Reads::new(ctx, &reports, &writes);
-        let takeover = Takeover::new(ctx, &reports, &sessions, &writes, &locks, &closes);
+        let takeover = Takeover::new(ctx, &reports, &writes, &locks, &closes);
         Arc::new(Self {
             ctx: ctx.clone(),
             usage,
             prefetch,
             space,
             reports,
-            sessions,
             lock_requests,
             writes,
             locks,
             quotas,
             closes,
-            rights,
             reads,
             takeover,
             workers: EndOnDrop::default(),
             remembers_directories: AtomicBool::new(false),
+            may_defer_edits: AtomicBool::new(true),
         })
     }
 }

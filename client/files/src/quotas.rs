@@ -17,12 +17,12 @@ use types::{
 use crate::{
     context::Context,
     operation,
-    sessions::WriteGuard,
     tables::{
         handles::FileHandle,
         open_file::{Filling, OpenFile},
+        under_way::Work,
     },
-    write::Writes,
+    write::{Writes, begin::WriteGuard},
 };
 
 /// How many files give back spare bytes at a time.
@@ -100,7 +100,7 @@ impl Quotas {
     /// bytes.
     pub(crate) async fn give_up_unused(&self, inode: InodeId) {
         self.ctx.until_released(inode).await;
-        self.ctx.closings.until_ended(inode).await;
+        self.ctx.under_way.until_none(Work::Release, inode).await;
         if let Some(file) = self.ctx.files.get(inode) {
             self.give_back_spare(&file).await;
         }
@@ -252,9 +252,9 @@ impl Quotas {
             return has_holes;
         }
         let written = self.ctx.files.matching(|it| it.counted().is_some());
-        let inodes = written.iter().map(|it| it.inode).collect();
-        let inodes: [Vec<InodeId>; 2] = [inodes, self.ctx.closings.files()];
-        stream::iter(inodes.concat())
+        let mut inodes = self.ctx.under_way.inodes(Work::Release);
+        inodes.extend(written.iter().map(|it| it.inode));
+        stream::iter(inodes)
             .for_each_concurrent(PARALLEL, |inode| self.give_up_unused(inode))
             .await;
         true
@@ -343,24 +343,6 @@ impl Quotas {
         }
         known.insert(inode, (top, now + FRESH));
         Ok(top)
-    }
-
-    /// Whether a file may begin to count for a quota with a name in `directory`. The metadata
-    /// server must know its length before it can admit it. `from` is the file, or the directory
-    /// that it leaves.
-    pub(crate) async fn enters_quota(&self, from: InodeId, directory: InodeId) -> bool {
-        let is_counted = self
-            .ctx
-            .cache
-            .last_known(directory, |it, _| it.is_counted());
-        if from == directory || is_counted == Some(false) && self.ctx.page_cache.is_some() {
-            return false;
-        }
-        match self.byte_quota(directory).await {
-            Ok(None) => false,
-            Ok(top) => self.byte_quota(from).await != Ok(top),
-            Err(_) => true,
-        }
     }
 
     /// See `FileSystem::quota`.

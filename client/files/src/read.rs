@@ -13,7 +13,6 @@ use futures::future::BoxFuture;
 use types::status::{Status, StatusCode};
 
 use crate::{
-    cache::inode::ContentStamp,
     context::Context,
     reports::Reports,
     tables::{
@@ -262,23 +261,7 @@ impl Reads {
     ) -> Result<(ReadParts, Found), Status> {
         let file = &handle.file;
         if freshness == Freshness::Cached {
-            let (ctx, start) = (&self.ctx, bytes_between(0, offset));
-            let current = || {
-                Some(ContentStamp::of(
-                    &ctx.cached(file.inode)
-                        .filter(|_| !file.has_writers())?
-                        .value,
-                ))
-            };
-            if let Some(kept) = ctx.just_written.take(
-                file.inode,
-                start..start.saturating_add(length),
-                ctx.env().now(),
-                ctx.buffers(),
-                current,
-            ) {
-                return Ok((kept.into(), Found::All));
-            }
+            let ctx = &self.ctx;
             let range = offset..offset + length as u64;
             let tenant = ctx.cache.tenant(handle.identity.uid, file.inode);
             let may_fetch = !ctx.user_limits.is_short(tenant);

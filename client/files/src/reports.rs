@@ -1,15 +1,14 @@
 //! Reports of the lengths of open files to the metadata server (protocol L3). Requests about one
 //! file are sent one after the other.
 
-mod journal;
+mod edits;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use common::sync::Mutex;
 use types::{
     id::{InodeId, SessionId},
     inode::{Inode, Modified},
-    rpc::meta::{JournalEntry, LengthReport, Sync, SyncRequest},
+    rpc::meta::{LengthReport, Sync, SyncRequest},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -24,41 +23,27 @@ use crate::{
 /// How many times a report is sent again at most because another client has truncated the file.
 const TRUNCATES_MAX: u32 = 16;
 
-/// Who waits for a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Urgency {
-    /// A program in fsync. The metadata server then counts holes later.
-    Fsync,
-    Awaited,
-    /// No program, so it can share a commit with others.
-    Background,
-}
+/// The pauses between the attempts of a report that has no time limit.
+pub(crate) const REPORT_PAUSE_MIN: Duration = Duration::from_millis(100);
+pub(crate) const REPORT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Reports the lengths of open files to the metadata server, with one request at a time for each
 /// file.
 #[derive(Debug)]
 pub(crate) struct Reports {
     ctx: Arc<Context>,
-    queue: Arc<Mutex<Vec<journal::Queued>>>,
 }
 
 impl Reports {
     pub(crate) fn new(ctx: &Arc<Context>) -> Arc<Self> {
-        Arc::new(Self {
-            ctx: ctx.clone(),
-            queue: Arc::default(),
-        })
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Reports the length of what is on the chains.
-    pub(crate) async fn report_sent(
-        &self,
-        file: &OpenFile,
-        urgency: Urgency,
-    ) -> Result<(), Status> {
+    pub(crate) async fn report_sent(&self, file: &OpenFile) -> Result<(), Status> {
         if file.has_unreported() {
             let _exchange = self.ctx.lock_exchange(file).await?;
-            self.report(file, urgency).await?;
+            self.report(file).await?;
         }
         Ok(())
     }
@@ -81,7 +66,7 @@ impl Reports {
         file: &OpenFile,
     ) -> Result<Inode, Status> {
         let _exchange = self.ctx.lock_exchange(file).await?;
-        match self.report(file, Urgency::Awaited).await? {
+        match self.report(file).await? {
             Some(inode) => Ok(inode),
             None => self.ctx.fetch(identity, file).await,
         }
@@ -127,11 +112,16 @@ impl Reports {
     }
 
     /// Sends a report if there are unreported writes. The caller holds the file's exchange lock.
-    pub(crate) async fn report(
-        &self,
-        file: &OpenFile,
-        urgency: Urgency,
-    ) -> Result<Option<Inode>, Status> {
+    pub(crate) async fn report(&self, file: &OpenFile) -> Result<Option<Inode>, Status> {
+        self.send(file, false).await
+    }
+
+    /// Like `report`, for a program that waits in fsync. The metadata server counts holes later.
+    pub(crate) async fn report_for_fsync(&self, file: &OpenFile) -> Result<Option<Inode>, Status> {
+        self.send(file, true).await
+    }
+
+    async fn send(&self, file: &OpenFile, durable: bool) -> Result<Option<Inode>, Status> {
         for _ in 0..TRUNCATES_MAX {
             let Some(draft) = file.draft() else {
                 return Ok(None);
@@ -140,33 +130,23 @@ impl Reports {
                 inode: file.inode,
                 session: draft.session,
                 length: Some(draft.report),
-                durable: urgency == Urgency::Fsync,
+                durable,
                 edits: draft.edits.clone(),
             };
-            let outdated = file.state.apply(InodeState::begin_refresh);
-            let reported = async {
-                if urgency == Urgency::Background
-                    && file.has_write_lease(self.ctx.leases())
-                    && let Some(inode) = self
-                        .send_in_batch(&draft.identity, JournalEntry::Report(request.clone()))
-                        .await
-                {
-                    return Ok(inode);
-                }
-                self.ctx
-                    .change_inode::<Sync>(&draft.identity, file.inode, &request)
-                    .await
-            };
+            let reported = self
+                .ctx
+                .change_inode::<Sync>(&draft.identity, file.inode, &request);
             match reported.await {
+                // This is the stored result of a report that the previous process has sent for the
+                // same request of the kernel. Other threads have written more since.
+                Ok(inode) if draft.is_missing_in(&inode) => {}
                 Ok(inode) => {
-                    check_edits(&self.ctx, file, &draft, &inode);
                     file.state.apply(|it| it.reported(&draft, &inode));
-                    file.state.apply(|it| it.refreshed(outdated));
-                    if request.durable && draft.report.count_holes {
-                        // They are counted when the last session ends.
-                        file.state.apply(InodeState::invalidate_attributes);
+                    if !file.has_edits() {
+                        return Ok(Some(inode));
                     }
-                    return Ok(Some(inode));
+                    Box::pin(self.send_refused_edits(file)).await?;
+                    return self.ctx.fetch(&draft.identity, file).await.map(Some);
                 }
                 // Another client has truncated the file. After the next report, the metadata server
                 // asks the chains for the length.
@@ -244,25 +224,6 @@ impl Reports {
 /// Whether a report was refused because the grant does not allow its writes any more.
 pub(crate) fn is_forbidden(status: &Status) -> bool {
     matches!(status.code, StatusCode::AccessDenied | StatusCode::ReadOnly)
-}
-
-/// Tells programs if the reply to a report lacks the attributes that they have set (protocol JN8).
-pub(crate) fn check_edits(ctx: &Context, file: &OpenFile, draft: &Draft, inode: &Inode) {
-    if draft.lacks_edits(inode, ctx.env().wall().0) {
-        let reason = "another client has changed the file while this one was cut off, or the grant no longer allows it";
-        lose_edits(ctx, file, reason);
-    }
-}
-
-/// `fsync`, `close` and the end of the client then fail, as for lost data (protocol B6).
-pub(crate) fn lose_edits(ctx: &Context, file: &OpenFile, reason: &str) {
-    if file.has_edits() {
-        let message = format!("attributes that a program has set are lost: {reason}");
-        tracing::error!(file = ctx.describe(file.inode), "{message}");
-        ctx.errors
-            .add_lost_edits(file.inode, Status::new(StatusCode::DataLost, message));
-        file.state.apply(|it| it.replace_edits(None));
-    }
 }
 
 /// A file that was removed needs no report. After any other failure the report is sent again later.

@@ -3,18 +3,14 @@
 
 pub(crate) mod background;
 pub(crate) mod budget;
-pub(crate) mod closings;
 pub(crate) mod data_sets;
 pub(crate) mod dir_stream;
 pub(crate) mod handles;
-pub(crate) mod journal;
-pub(crate) mod just_written;
-pub(crate) mod lock_table;
 pub(crate) mod open_file;
 pub(crate) mod read_ahead;
 pub(crate) mod recent;
-pub(crate) mod removals;
-pub(crate) mod unsettled;
+pub(crate) mod under_way;
 pub(crate) mod user_limits;
 pub(crate) mod write_buffer;
 pub(crate) mod write_errors;
+pub(crate) mod write_rings;

@@ -25,14 +25,13 @@ use types::{
 
 use crate::{
     cache::{edits::Edits, inode::InodeState, record::LengthRecord},
-    closes::Closes,
+    close::Closes,
     context::Context,
     locks::Locks,
     reports::Reports,
-    sessions::Sessions,
     tables::{
         dir_stream::DirStream,
-        handles::{DirectoryRecord, FileHandle, FileRecord, HandleId, Writer},
+        handles::{DirectoryRecord, FileHandle, FileRecord, HandleId},
         open_file::{HeldSession, OpenFile, SessionRecord},
         write_buffer::{Batch, Memory, Reason, RunRecord, SegmentId, Source},
         write_errors::WriteErrors,
@@ -103,7 +102,6 @@ impl Left {
 pub(crate) struct Takeover {
     ctx: Arc<Context>,
     reports: Arc<Reports>,
-    sessions: Arc<Sessions>,
     writes: Arc<Writes>,
     locks: Arc<Locks>,
     closes: Arc<Closes>,
@@ -113,7 +111,6 @@ impl Takeover {
     pub(crate) fn new(
         ctx: &Arc<Context>,
         reports: &Arc<Reports>,
-        sessions: &Arc<Sessions>,
         writes: &Arc<Writes>,
         locks: &Arc<Locks>,
         closes: &Arc<Closes>,
@@ -121,7 +118,6 @@ impl Takeover {
         Arc::new(Self {
             ctx: ctx.clone(),
             reports: reports.clone(),
-            sessions: sessions.clone(),
             writes: writes.clone(),
             locks: locks.clone(),
             closes: closes.clone(),
@@ -141,9 +137,9 @@ impl Takeover {
         self.resume_sessions();
         let is_open = |handle| self.ctx.handles.file(handle).is_ok();
         let is_used = |inode| self.ctx.files.get(inode).is_some();
-        let locks = self.ctx.lock_table.end_closed(is_open, is_used);
+        let locks = self.locks.table.end_closed(is_open, is_used);
         self.locks.release_locks_later(locks);
-        for inode in self.ctx.lock_table.returning() {
+        for inode in self.locks.table.returning() {
             self.locks.store_locks_later(inode, true);
         }
         let mut orphans = Vec::new();
@@ -269,7 +265,7 @@ impl Takeover {
             };
             if let Err(session) = self.ctx.files.hold(inode, session) {
                 let own = Identity::of_client();
-                self.sessions.end_kept_later(&own, inode, session);
+                self.closes.end_kept_later(&own, inode, session);
             }
         }
     }
@@ -312,14 +308,12 @@ impl Takeover {
         let file = left.file.clone();
         // If the locks of the file are lost, everything that was written under them is given up
         // (protocol M7).
-        let losses = self.ctx.lock_table.losses(file.inode);
+        let losses = self.locks.table.losses(file.inode);
         let losses = losses.unwrap_or_else(|| self.ctx.losses());
         file.buffered_at.store(losses, Ordering::Relaxed);
         // Unknown if this client manages the locks.
-        let was_locked = self.ctx.lock_table.manages_any(file.inode);
+        let was_locked = self.locks.table.manages_any(file.inode);
         file.was_locked.store(was_locked, Ordering::Relaxed);
-        // Unknown too.
-        file.had_write_lease.store(true, Ordering::Relaxed);
         let updates = std::mem::take(&mut left.updates).into_iter();
         let (appends, others): (Vec<_>, Vec<_>) = updates.partition(|it| it.appended().is_some());
         let finished = self.finish_updates(&left, &appends, &others).await;
@@ -338,22 +332,16 @@ impl Takeover {
                 .await;
         }
         self.take_over_written(&file, written, left.written);
+        for handle in &left.handles {
+            self.closes.restore_session(handle).await;
+        }
         self.take_over_length(&left).await;
         drop(left.truncation.take());
         if !file.buffer.lock().is_empty() {
             self.writes.watch(&file);
         }
         for handle in std::mem::take(&mut left.closed) {
-            self.closes.close_later(handle);
-        }
-        for handle in &left.handles {
-            if handle
-                .writer
-                .try_read()
-                .is_ok_and(|it| *it == Writer::Resting)
-            {
-                self.sessions.rest(handle);
-            }
+            self.closes.release_later(handle);
         }
     }
 
@@ -513,21 +501,13 @@ impl Takeover {
     async fn take_over_length(&self, left: &Left) {
         let file = &left.file;
         let mut all = left.handles.iter().chain(&left.closed);
-        let state = |handle: &Arc<FileHandle>| handle.writer.try_read().map(|writer| *writer);
-        let is_writer = |handle: &&Arc<FileHandle>| {
-            matches!(state(handle), Ok(Writer::Open(_) | Writer::Ending(_)))
-        };
-        let writer = all.clone().find(is_writer);
+        let writer = all.clone().find(|handle| handle.can_write);
         let Some(any) = writer.or_else(|| all.next()) else {
             return;
         };
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let known = async {
-                if writer.is_some() && file.has_unreported() {
-                    // A report needs a session that the metadata server knows.
-                    drop(self.sessions.writing(any).await?);
-                }
                 if file.state.get(InodeState::is_unsure) {
                     self.reports.reported(&any.identity, file).await
                 } else {

@@ -3,17 +3,17 @@
 
 mod appends;
 mod buffered;
+mod closing;
 mod duplicate;
 mod failures;
 mod lifetimes;
 mod locks;
+mod managed_locks;
 mod publish;
 mod quotas;
 mod ranges;
 mod read_ahead;
 mod servers;
-mod sessions;
-mod write_leases;
 
 use client::{MetaClient, StorageClient, StorageOptions};
 use common::{shutdown::Shutdown, sync::Mutex};
@@ -32,7 +32,6 @@ use types::{
 
 use self::servers::{Asked, FILE, NEW, SharedWorld, World, map, meta, storage};
 use super::*;
-use crate::tables::handles::Writer;
 
 struct Fixture {
     files: FileSystem,
@@ -43,6 +42,16 @@ struct Fixture {
 
 async fn fixture() -> Fixture {
     fixture_over(storage).await
+}
+
+/// A client with leases, and a file that it has opened for writing.
+async fn leased() -> (Fixture, HandleId) {
+    let fixture = fixture().await;
+    fixture.files.leases().grant_all();
+    fixture.world.lock().opened.lease = Some(types::envelope::ReplyLease::Cacheable);
+    let handle = fixture.open(Access::ReadWrite).await;
+    fixture.asked();
+    (fixture, handle)
 }
 
 /// `storage` makes the storage node.
@@ -58,6 +67,7 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
         change_takes: Duration::ZERO,
         in_chains: 0,
         truncating: false,
+        refuses_attributes: false,
         is_lost: false,
         refusal: None,
         hangs: false,
@@ -148,11 +158,11 @@ impl Fixture {
 
     fn session(&self, handle: HandleId) -> SessionId {
         let handle = self.files.ctx.handles.file(handle).unwrap();
-        let writer = *handle.writer.try_read().unwrap();
-        match writer {
-            Writer::Open(session) => session,
-            other => panic!("{other:?}"),
-        }
+        handle.session.try_read().unwrap().unwrap()
+    }
+
+    async fn flush(&self, handle: HandleId) {
+        self.files.flush(handle, LockOwner(1)).await.unwrap();
     }
 
     /// The requests since the last call.

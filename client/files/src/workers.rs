@@ -3,15 +3,12 @@
 //! client dies. Also checks the free space of the cluster while programs write (protocol B6), gives
 //! back spare bytes (QU5), and reports what programs have read of data sets (DS19).
 
-use std::{collections::BTreeSet, sync::Weak, time::Duration};
+use std::{sync::Weak, time::Duration};
 
 use common::worker::{Next, Worker};
 use futures::{StreamExt, stream};
-use types::id::InodeId;
 
-use crate::{
-    cache::inode::InodeState, parts::Parts, reports::Urgency, tables::open_file::OpenFile,
-};
+use crate::{parts::Parts, tables::open_file::OpenFile};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many rounds pass between two reports of what was read.
@@ -26,8 +23,6 @@ pub(crate) struct Reporter {
     parts: Weak<Parts>,
     reported: usize,
     rounds: u64,
-    /// The files that were being closed in the last round.
-    closing: BTreeSet<InodeId>,
 }
 
 impl Reporter {
@@ -36,7 +31,6 @@ impl Reporter {
             parts,
             reported: 0,
             rounds: 0,
-            closing: BTreeSet::new(),
         }
     }
 }
@@ -54,27 +48,16 @@ impl Worker for Reporter {
         let mut unreported = parts.ctx.files.matching(OpenFile::has_unreported);
         // Such a report would hold up the next rounds.
         unreported.retain(|file| !reports.report_needs_absent_chain(file));
-        // A close carries the report of its file. One that is not done in the
-        // next round waits for a chain, so its file is reported then.
-        let closing_before = std::mem::take(&mut self.closing);
-        unreported.retain(|file| {
-            let is_closing = file.state.get(InodeState::is_returning_lease);
-            if is_closing {
-                self.closing.insert(file.inode);
-            }
-            !is_closing || closing_before.contains(&file.inode)
-        });
         self.reported = unreported.len();
         stream::iter(unreported)
             .for_each_concurrent(PARALLEL, |file| async move {
-                if let Err(status) = reports.report_sent(&file, Urgency::Background).await {
+                if let Err(status) = reports.report_sent(&file).await {
                     tracing::warn!(inode = file.inode.0, %status, "cannot report a length yet");
                 }
             })
             .await;
         parts.writes.look_at_space().await;
         parts.quotas.give_back_idle().await;
-        parts.ctx.just_written.expire(parts.ctx.env().now());
         self.rounds += 1;
         if self.rounds.is_multiple_of(READ_ROUNDS) {
             parts.usage.report_uses().await;

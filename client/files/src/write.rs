@@ -2,9 +2,9 @@
 //! to the chains soon after (protocol B1 to B6).
 //!
 //! **If this process dies and no other one takes over, bytes that were not sent yet are lost.**
-//! `fsync` and everything else by which programs make sure that others see their data wait for the
-//! chains first (`write_back`), and then for the length. If no other client uses the file, `close`
-//! and locks do not wait (protocol LE9 and LE10).
+//! `fsync`, `close` and all else by which programs make sure that others see their data wait for
+//! the chains first (`write_back`), and then for the length. If no other client locks the file,
+//! locks do not wait (protocol LE9).
 //!
 //! A complete segment is sent at once, several in parallel. A task that runs while there is data
 //! sends the rest after a short time. An update is repeated until its outcome is known, so the
@@ -12,6 +12,7 @@
 
 pub(crate) mod append;
 pub(crate) mod append_border;
+pub(crate) mod begin;
 pub(crate) mod free_space;
 pub(crate) mod old_data;
 pub(crate) mod outages;
@@ -47,10 +48,9 @@ use types::{
 use self::free_space::SpaceCheck;
 use crate::{
     context::Context,
-    lock_requests::LockRequests,
+    locks::requests::LockRequests,
     metrics, operation,
     reports::Reports,
-    sessions::Sessions,
     tables::{
         open_file::OpenFile,
         write_buffer::{Memory, Source},
@@ -123,7 +123,6 @@ pub(crate) struct Writes {
     ctx: Arc<Context>,
     space: Arc<SpaceCheck>,
     reports: Arc<Reports>,
-    sessions: Arc<Sessions>,
     lock_requests: Arc<LockRequests>,
     behind: WriteBehind,
     outages: Outages,
@@ -135,14 +134,12 @@ impl Writes {
         lock_requests: &Arc<LockRequests>,
         space: &Arc<SpaceCheck>,
         reports: &Arc<Reports>,
-        sessions: &Arc<Sessions>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
             lock_requests: lock_requests.clone(),
             space: space.clone(),
             reports: reports.clone(),
-            sessions: sessions.clone(),
             behind: WriteBehind::default(),
             outages: Outages::default(),
         })
@@ -193,9 +190,8 @@ impl Writes {
         } else {
             file.changes_holes(offset)
         };
-        let locks = &self.ctx.lock_table;
+        let locks = &self.lock_requests.table;
         let is_locked = locks.has(file.inode) || is_mapped && locks.manages_any(file.inode);
-        let has_lease = file.has_write_lease(self.ctx.leases());
         let now;
         (now, space.seen_ns) = if is_mapped {
             self.mapped_at(file)
@@ -227,9 +223,6 @@ impl Writes {
             }
             if was_empty || is_locked {
                 file.was_locked.store(is_locked, Ordering::Relaxed);
-            }
-            if was_empty || has_lease {
-                file.had_write_lease.store(has_lease, Ordering::Relaxed);
             }
             self.note_time(file);
             behind.count(memory, buffer.memory());
@@ -352,9 +345,11 @@ impl Writes {
 
     /// To be called for each write, before the next report.
     pub(crate) fn note_time(&self, file: &OpenFile) {
-        *file.used.lock() = self.ctx.env().now();
-        let now_ns = file
-            .may_defer(self.ctx.leases())
+        // Without leases, `stat` asks the server anyway, whose clock all clients share.
+        let now_ns = self
+            .ctx
+            .leases()
+            .are_granted()
             .then(|| self.ctx.env().wall().0);
         file.state.apply(|state| match now_ns {
             Some(now_ns) => state.modified_at(now_ns),

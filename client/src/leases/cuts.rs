@@ -1,7 +1,7 @@
 //! The times in which this client was cut off or suspended, and the data that is too old because of
-//! them (protocol LE12 and DU3). Pure: the caller passes the time.
+//! them (protocol LE12). Pure: the caller passes the time.
 //!
-//! **Data is never sent unchecked when a server may have ended its write lease.** It is either
+//! **Data is never sent unchecked when a server may count this client as gone.** It is either
 //! newer than `CUT_OFF`, or this client has a term. A server that does not know how long the client
 //! was away says so, and then the client counts the time itself.
 
@@ -139,7 +139,7 @@ impl Cuts {
         if length < CUT_OFF {
             return None;
         }
-        // Until the end of its term, the client has relied on its write leases. What was written
+        // Until the end of its term, the client has not known of the cut. What was written
         // shortly before it came back is as new as if it had only been delayed.
         let leased = before.map(|before| now.at.min(before.at + TERM));
         let length = u64::try_from(length.as_nanos()).unwrap_or(u64::MAX);

@@ -112,7 +112,6 @@ pub enum Operation<'a> {
     },
     FSync {
         handle: u64,
-        only_data: bool,
     },
     SetXattr {
         name: &'a [u8],
@@ -453,10 +452,7 @@ impl<'a> Body<'a> {
             }
             Code::FUSE_FSYNC => {
                 let sync: abi::fuse_fsync_in = self.take()?;
-                Operation::FSync {
-                    handle: sync.fh,
-                    only_data: sync.fsync_flags & abi::FUSE_FSYNC_FDATASYNC != 0,
-                }
+                Operation::FSync { handle: sync.fh }
             }
             Code::FUSE_SETXATTR => {
                 // Without FUSE_SETXATTR_EXT, the kernel sends only the first two numbers of

@@ -183,14 +183,8 @@ impl Adapter {
         reply.ok();
     }
 
-    pub(super) fn fsync(&self, header: Header, handle: HandleId, only_data: bool, reply: Reply) {
-        let work = move |core: Arc<Core>| async move {
-            if only_data {
-                core.files.sync_data(handle).await
-            } else {
-                core.files.sync(handle).await
-            }
-        };
+    pub(super) fn fsync(&self, header: Header, handle: HandleId, reply: Reply) {
+        let work = move |core: Arc<Core>| async move { core.files.sync(handle).await };
         self.run_empty(header, Needs::Storage(Route::Any), "fsync", reply, work);
     }
 

@@ -140,8 +140,8 @@ impl Adapter {
             Operation::Write { arguments, data } => self.write(header, &arguments, data, reply),
             Operation::StatFs => self.statfs(header, reply),
             Operation::Release { handle } => self.release(HandleId(handle), reply),
-            Operation::FSync { handle, only_data } => {
-                self.fsync(header, HandleId(handle), only_data, reply);
+            Operation::FSync { handle } => {
+                self.fsync(header, HandleId(handle), reply);
             }
             Operation::SetXattr { name, value, flags } => {
                 self.setxattr(header, name, value, flags, reply);

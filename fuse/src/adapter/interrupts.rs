@@ -16,7 +16,7 @@ use std::{
 };
 
 use client::Departure;
-use files::{HeldBack, PageCache};
+use files::{PageCache, WorkGuard};
 use fuse_session::{Effect, Header, Session, Waiter};
 use tokio::runtime::Handle;
 use types::id::InodeId;
@@ -58,7 +58,7 @@ const fn mask(signals: &[i32]) -> u64 {
 struct Abandoned {
     core: Arc<Core>,
     header: Header,
-    _held_back: Vec<HeldBack>,
+    _held_back: Vec<WorkGuard>,
     _left: Departure,
     runtime: Handle,
 }

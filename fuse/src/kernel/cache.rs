@@ -113,9 +113,7 @@ struct OpenHandles {
 #[derive(Debug, Default)]
 struct OpenFile {
     handles: usize,
-    /// How many of them are open for writing, and how many of those write through the kernel's
-    /// cache.
-    writers: usize,
+    /// How many of them write through the kernel's cache.
     cached_writers: usize,
     record: Option<LengthRecord>,
     /// See `PendingWrite`.
@@ -128,7 +126,6 @@ impl OpenHandles {
         if let Some(inode) = state.file {
             let file = self.files.entry(inode).or_default();
             file.handles += 1;
-            file.writers += usize::from(state.writes);
             file.cached_writers += usize::from(state.writes && !state.is_direct);
         }
     }
@@ -140,7 +137,6 @@ impl OpenHandles {
         {
             let file = entry.get_mut();
             file.handles -= 1;
-            file.writers -= usize::from(state.writes);
             file.cached_writers -= usize::from(state.writes && !state.is_direct);
             if file.handles == 0 {
                 entry.remove();
@@ -263,16 +259,6 @@ impl PageCache for KernelCache {
         Box::pin(self.drop_changed(changes))
     }
 
-    fn written_here(&self, inode: InodeId, before: ContentStamp, now: ContentStamp) {
-        self.inodes.written_here(inode, before, now);
-    }
-
-    /// A handle counts until the kernel closes it.
-    fn has_writer(&self, inode: InodeId) -> bool {
-        let open = self.open.lock();
-        open.files.get(&inode).is_some_and(|file| file.writers > 0)
-    }
-
     fn path(&self, inode: InodeId) -> Option<String> {
         self.inodes.path(inode)
     }
@@ -330,9 +316,6 @@ impl KernelCache {
         }
         // An open that dropped current pages would wait for all reads of the file.
         let bypasses = access.writes() && answer != 0;
-        if bypasses {
-            self.inodes.bypassed(inode.id);
-        }
         if !bypasses && remembers_pages && self.inodes.has_pages_of(inode.id, content) {
             answer |= abi::FOPEN_KEEP_CACHE;
         }

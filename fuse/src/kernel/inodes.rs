@@ -59,8 +59,6 @@ struct Remembered {
     directory: Option<KnownDirectory>,
     /// The last known name, and the directory in which it is.
     name: Option<(InodeId, Box<[u8]>)>,
-    /// Programs have written the file past the kernel's cache.
-    is_bypassed: bool,
 }
 
 /// The version of the file's content to which the attributes belong that the kernel was sent.
@@ -360,25 +358,6 @@ impl InodeTable {
         }
     }
 
-    /// A program writes a file without the kernel's cache. So its pages can become older than the
-    /// content at any time.
-    pub(crate) fn bypassed(&self, inode: InodeId) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
-            remembered.is_bypassed = true;
-        }
-    }
-
-    /// Only programs of this mount have changed a file since it had the first content, and it has
-    /// the second one now.
-    pub(crate) fn written_here(&self, inode: InodeId, before: ContentStamp, now: ContentStamp) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode)
-            && remembered.pages == Some(before)
-            && !remembered.is_bypassed
-        {
-            remembered.pages = Some(now);
-        }
-    }
-
     /// Whether the kernel is told of changes by other clients, so that it needs no notification
     /// when a file is opened.
     pub(crate) fn are_leased(&self) -> bool {
@@ -497,13 +476,6 @@ mod tests {
         table.dropped_pages(FILE, stamp(1));
         table.remember(&inode(), now);
         assert!(!table.has_pages_of(FILE, stamp(1)));
-        // Written here only, first through the kernel's cache.
-        let first = ContentStamp::of(&inode());
-        table.written_here(FILE, first, stamp(1));
-        assert!(table.has_pages_of(FILE, stamp(1)));
-        table.bypassed(FILE);
-        table.written_here(FILE, stamp(1), stamp(2));
-        assert!(!table.has_pages_of(FILE, stamp(2)));
     }
 
     #[test]

@@ -17,8 +17,8 @@ pub struct RequestFields {
     /// For a metadata server: an earlier attempt of the request may still be under way
     /// (protocol N2).
     pub is_repeated: bool,
-    /// For a metadata server: the client's writes stand still, so others would wait for each file
-    /// on which it gets a write lease (protocol GR11).
+    /// For a metadata server: the client wants no write lease. Clients always set it, because a
+    /// server of 0.3.0 would grant one (protocol CL17).
     pub declines_write_lease: bool,
     /// In a read of chunks: the client compares the bytes with their checksum, and reads them again
     /// without this flag if they differ. So the storage node need not look at them (protocol ZC4).
@@ -40,7 +40,8 @@ pub struct RequestFields {
 pub enum ReplyLease {
     /// The client may cache what the response says (protocol LE3).
     Cacheable,
-    /// It also has the write lease of the file that it has opened (protocol LE10).
+    /// It also has the write lease of the file that it has opened. Only servers of 0.3.0 send this
+    /// (protocol CL17).
     Write,
 }
 

@@ -211,7 +211,7 @@ impl SessionPruner {
     }
 
     async fn end(&self, session: &FileSession) -> Result<(), MetaError> {
-        let caller = crate::service::own_caller(session.client);
+        let caller = crate::operation::executor::own_caller(session.client);
         let deadline = self.namespace.env.now() + CALL_TIME;
         self.namespace
             .end_lost_session(&caller, deadline, session.inode, session.id)

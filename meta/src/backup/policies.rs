@@ -10,8 +10,8 @@ use types::{
 
 use super::large_map::LargeMap;
 use crate::{
-    ops::{files::layers::LAYERS_WANTED, names::rename::DEPTH_MAX},
-    rules::combining,
+    resolve::DEPTH_MAX,
+    rules::{combining, merging::LAYERS_WANTED},
     store::{filesets::tasks::Task, record::Record},
 };
 

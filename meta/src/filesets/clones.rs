@@ -18,13 +18,9 @@ use types::{
 use super::{copies, fill, limits::counting, membership, settings, snapshots, space};
 use crate::{
     error::{MetaError, Need},
-    ops::{
-        Context, Operation, Reading,
-        files::open,
-        naming::{self, Naming},
-        resolve,
-        trees::inner_trees,
-    },
+    filesets::naming::{self, Naming},
+    operation::{Context, Operation, Reading},
+    resolve,
     rules::permission::{self, Access},
     store::{
         self,
@@ -241,7 +237,7 @@ async fn clone_file(
             reason: "a clone cannot be in a cache directory or a data set",
         });
     }
-    open::check_not_truncating(&source)?;
+    store::inode::check_not_truncating(&source)?;
     if source.stack().top.is_some()
         && (source.length() > 0 || store::session::is_busy(txn, &source).await?)
     {
@@ -366,7 +362,7 @@ impl Operation for ProvideClone {
         request: &ProvideCloneRequest,
     ) -> Result<InnerTree, MetaError> {
         let ProvideCloneRequest { tree, source } = request;
-        if inner_trees::find(txn, ctx, tree.parent, &tree.name)
+        if resolve::inner_tree(txn, ctx, tree.parent, &tree.name)
             .await?
             .is_some()
         {

@@ -10,7 +10,7 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
-    ops::Context,
+    operation::Context,
     rules::permission,
     store::{
         self,

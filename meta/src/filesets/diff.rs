@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, batch, resolve},
-    store,
+    operation::{Context, Operation, batch},
+    resolve, store,
 };
 
 /// The names that one request compares.
@@ -73,8 +73,8 @@ impl Operation for DiffSnapshots {
         for page in &listed {
             names.extend(page.names.iter().map(|named| (&page.sides, named)));
         }
-        let compared = batch::each(txn, ctx, &names, |txn, _, (sides, (name, dentries))| {
-            Box::pin(compare_files(txn, sides, name, dentries))
+        let compared = batch::each(txn, ctx, &names, |txn, ctx, (sides, (name, dentries))| {
+            Box::pin(compare_files(txn, ctx, sides, name, dentries))
         })
         .await?;
         Ok(reply(listed, compared))
@@ -112,7 +112,7 @@ async fn list(
         );
         let sides = [old.enter(who)?, new.enter(who)?];
         if at.after.is_empty() {
-            page.entries.extend(compare(txn, b"", old, new).await?);
+            page.entries.extend(compare(txn, ctx, b"", old, new).await?);
         }
         Ok(sides)
     };
@@ -166,6 +166,7 @@ async fn is_older_than_both(
 /// Compares a name, unless it gets a page of its own.
 async fn compare_files(
     txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
     sides: &[Side; 2],
     name: &[u8],
     dentries: &[Option<Dentry>; 2],
@@ -175,11 +176,12 @@ async fn compare_files(
     }
     let old = sides[0].load(txn, dentries[0].clone()).await?;
     let new = sides[1].load(txn, dentries[1].clone()).await?;
-    compare(txn, name, old, new).await
+    compare(txn, ctx, name, old, new).await
 }
 
 async fn compare(
     txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
     name: &[u8],
     old: Location,
     new: Location,
@@ -197,7 +199,7 @@ async fn compare(
         .as_ref()
         .filter(|it| it.kind() == FileKind::File && !is_in_clone);
     let is_written = match file {
-        Some(file) => is_written(txn, file).await?,
+        Some(file) => is_written(txn, ctx, file).await?,
         None => false,
     };
     Ok(Some(DiffEntry {
@@ -214,9 +216,16 @@ async fn compare(
 }
 
 /// A file without a name also has sessions for its readers.
-async fn is_written(txn: &mut dyn Transaction, file: &Inode) -> Result<bool, MetaError> {
+async fn is_written(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    file: &Inode,
+) -> Result<bool, MetaError> {
     let present = store::inode::load(txn, file.id, ReadMode::Snapshot).await?;
-    Ok(present.is_some_and(|it| it.nlink > 0) && store::session::has_writer(txn, file.id).await?)
+    Ok(present.is_some_and(|it| it.nlink > 0)
+        && ctx
+            .is_written(txn, file.id, None, ReadMode::Serializable)
+            .await?)
 }
 
 /// Each change of a file advances its ctime. The files of a clone get new ids when they are

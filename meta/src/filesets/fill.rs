@@ -14,10 +14,11 @@ use types::{
     limit::Amount,
 };
 
-use super::{copies, limits::counting, view};
+use super::{copies, limits::counting};
+use crate::resolve::view;
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, batch},
+    operation::{Context, batch},
     store::{
         self,
         filesets::{

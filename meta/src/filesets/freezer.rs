@@ -27,7 +27,7 @@ use super::writers;
 use crate::{
     error::MetaError,
     leases::{Author, LeasedKv},
-    ops::Reading,
+    operation::Reading,
     remote::{
         chunks::{self, Chunks},
         cluster::Cluster,
@@ -175,13 +175,11 @@ impl Freezer {
     }
 
     fn kv_for(&self, author: Option<Author>) -> LeasedKv {
-        let author = author
-            .filter(|_| !self.env.makes_mistake(Mistake::FreezeWithoutRecall))
-            .map(|it| Author {
-                reading: Reading::Content,
-                fresh: InodeId(0),
-                ..it
-            });
+        let author = author.map(|it| Author {
+            reading: Reading::Content,
+            fresh: InodeId(0),
+            ..it
+        });
         self.kv.on_behalf_of(author, &Arc::default())
     }
 

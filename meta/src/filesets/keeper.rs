@@ -3,8 +3,10 @@
 //! A task is removed after its work, so a crash only repeats it. One that takes long gives way to
 //! the others after a while.
 
+pub mod cache_trimmer;
 pub(crate) mod conversions;
 mod convert;
+pub(crate) mod eviction;
 mod maintain;
 mod merge;
 pub(crate) mod reclaiming;
@@ -33,7 +35,7 @@ use types::{
 use super::{clones, limits::count, removal, snapshots, space};
 use crate::{
     error::MetaError,
-    ops::{Context, batch},
+    operation::{Context, batch},
     rules::free_space::Unreported,
     service::{Namespace, duty},
     store::{

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::{Border, MetaError, Need},
-    ops::Context,
+    operation::Context,
     store::{
         self,
         filesets::{

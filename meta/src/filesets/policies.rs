@@ -12,10 +12,11 @@ use types::{
     rpc::meta::{At, ListPolicies, PolicyPage},
 };
 
-use super::view;
+use crate::resolve::view;
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation, names::rename::DEPTH_MAX, resolve},
+    operation::{Context, Operation},
+    resolve::{self, DEPTH_MAX},
     rules::{
         combining,
         permission::{self, Access},

@@ -14,7 +14,7 @@ use types::{
 use super::membership;
 use crate::{
     error::MetaError,
-    ops::{Context, batch},
+    operation::{Context, batch},
     store::{
         self,
         filesets::{

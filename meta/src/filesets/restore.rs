@@ -28,12 +28,12 @@ use super::{
 };
 use crate::{
     error::{Border, MetaError, Need},
-    ops::{
-        Context, Operation, Reading, batch,
-        names::{rmdir, unlink},
-        naming::{self, Naming},
-        resolve::{self, NameLookup},
+    filesets::{
+        naming::{self, Naming, unlinking},
+        snapshots,
     },
+    operation::{Context, Operation, Reading, batch},
+    resolve::{self, NameLookup},
     rules::permission::{self, Access, TREE_NOTE},
     store::{self, filesets::past::Saved},
 };
@@ -334,7 +334,9 @@ async fn remove(
 ) -> Result<Amount, MetaError> {
     let inode = &present.inode;
     permission::check_remove(ctx.identity(), &writable(directory), inode)?;
-    if store::session::has_writer(txn, inode.id).await?
+    if ctx
+        .is_written(txn, inode.id, None, ReadMode::Serializable)
+        .await?
         || store::session::is_busy(txn, inode).await?
     {
         return Err(WRITTEN);
@@ -349,12 +351,12 @@ async fn remove(
     };
     let location = Name::new(directory.id, name);
     if !is_directory(&present) {
-        unlink::drop_link(txn, ctx, present.inode, location, None, Removed::Temporary).await?;
+        unlinking::drop_link(txn, ctx, present.inode, location, None, Removed::Temporary).await?;
     } else if inode.is_top_of_tree() || store::limit::member(txn, inode).await?.has_quota(inode.id)
     {
         return Err(HAS_POLICY);
     } else {
-        rmdir::remove_named(txn, ctx, present.inode, location, Removed::Temporary).await?;
+        snapshots::remove_named(txn, ctx, present.inode, location, Removed::Temporary).await?;
     }
     naming::remove_name(txn, ctx, directory, name)
         .await

@@ -17,13 +17,12 @@ use types::{
     user::Identity,
 };
 
-use super::{membership, snapshots, view};
+use super::{membership, snapshots};
+use crate::resolve::view;
 use crate::{
     error::{MetaError, Need},
-    ops::{
-        Context, Operation,
-        resolve::{self, Found, NameLookup},
-    },
+    operation::{Context, Operation},
+    resolve::{self, Found, NameLookup},
     rules::permission,
     store::{
         self,

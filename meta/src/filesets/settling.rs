@@ -18,11 +18,12 @@ use types::{
     inode::Inode,
 };
 
-use super::{fill, freezer::needed_seal, membership, policies, settings, view};
+use super::{fill, freezer::needed_seal, membership, policies, settings};
+use crate::resolve::view;
 use crate::{
     error::MetaError,
     leases::Author,
-    ops::Context,
+    operation::Context,
     service::Namespace,
     store::{
         self,

@@ -9,10 +9,11 @@ use types::{
     user::Identity,
 };
 
-use super::{copies, membership, settings, view};
+use super::{copies, membership, settings};
+use crate::resolve::view;
 use crate::{
     error::MetaError,
-    ops::Context,
+    operation::Context,
     rules::permission::{self, Access},
     store::{self, dentry::Named, filesets::past::Saved, inode::view::Seen},
 };

@@ -7,21 +7,21 @@ use common::env::Mistake;
 use kv::{ReadMode, Transaction};
 use types::{
     acl::Acls,
-    dentry::Dentry,
+    dentry::{Dentry, Name},
     fileset::{Origin, SNAPSHOTS, SnapshotId, SnapshotInfo, SnapshotTop},
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags},
 };
 
-use super::{copies, membership, space, view};
+use super::{copies, membership, space};
 use crate::{
     error::{MetaError, Need},
-    ops::{
-        Context,
-        names::rmdir,
-        naming::{self, Naming},
-        new_inode, resolve,
+    filesets::{
+        naming::{self, Naming, new_inode},
+        removal::{self, Removed},
     },
+    operation::Context,
+    resolve,
     rules::{
         permission::{self, Ownership},
         schedule,
@@ -37,6 +37,7 @@ use crate::{
         },
     },
 };
+use crate::{filesets::naming::unlinking, resolve::view};
 
 /// The most snapshots with names of one fileset. Those of root count separately, so that no user
 /// can prevent them.
@@ -221,7 +222,7 @@ pub(crate) async fn end(
     } else if last_ns.is_none_or(|it| Duration::from_nanos(it.abs_diff(ctx.now_ns)) > OPEN_PATIENCE)
     {
         fileset::change_state(txn, fileset, |it| _ = it.open_snapshots.remove(&number)).await?;
-        return rmdir::remove_empty(txn, ctx, &top).await.map(|()| None);
+        return unlinking::remove_empty(txn, ctx, &top).await.map(|()| None);
     }
     // Other servers ask their clients only for a transaction that writes.
     let due_ns = tasks::next(ctx.now_ns, OPEN_PATIENCE / 6);
@@ -408,4 +409,22 @@ pub(crate) async fn remove_directory(
     store::directory_times::clear(txn, directory.id);
     store::subdirectories::clear(txn, directory.id);
     store::forget(txn, ctx.node, &directory).await
+}
+
+/// Removes an empty directory that is about to lose this name.
+pub(crate) async fn remove_named(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    mut directory: Inode,
+    name: Name<'_>,
+    how: Removed,
+) -> Result<(), MetaError> {
+    view::check_filled(&directory)?;
+    if directory.has_filesets() {
+        Box::pin(release_top(txn, ctx, &directory)).await?;
+        directory.nlink = 0;
+        Box::pin(removal::keep_name(txn, ctx, &mut directory, name, how)).await?;
+    }
+    store::subdirectories::count(txn, name.directory, -1);
+    unlinking::remove_empty(txn, ctx, &directory).await
 }

@@ -17,7 +17,7 @@ use types::{
 use super::freezer::TRANSACTION_TIME;
 use crate::{
     error::{MetaError, Need},
-    ops::Context,
+    operation::Context,
     service::Namespace,
     store::{
         self,

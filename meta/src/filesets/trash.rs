@@ -17,11 +17,9 @@ use types::{
 use super::{removal, settings};
 use crate::{
     error::{Border, MetaError},
-    ops::{
-        Context, Operation, batch,
-        naming::{self, Naming},
-        resolve,
-    },
+    filesets::naming::{self, Naming},
+    operation::{Context, Operation, batch},
+    resolve,
     rules::permission::{self, Access},
     store::{
         self,

@@ -7,7 +7,7 @@ use types::{dentry::Name, fileset::FilesetId, id::InodeId};
 
 use crate::{
     error::MetaError,
-    ops::{Context, batch},
+    operation::{Context, batch},
     store::{
         self,
         filesets::work::{self, Work},

@@ -8,7 +8,7 @@ use types::inode::{FileKind, Inode};
 
 use crate::{
     error::{MetaError, Need},
-    ops::Context,
+    operation::Context,
     store::{
         self,
         filesets::{

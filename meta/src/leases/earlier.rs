@@ -1,4 +1,4 @@
-//! The clients that come from another server (protocol LE7, DU1 and MS9). They may have write
+//! The clients that come from another server (protocol LE7 and CL17). They may have write
 //! leases that this server does not know. If that server was the predecessor of this one, they may
 //! also still use what it has told them.
 //!

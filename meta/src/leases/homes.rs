@@ -280,9 +280,7 @@ impl LeaseServer {
         let absent = absent.map(|(client, known)| Absent {
             client: *client,
             home: known.home,
-            is_silent: table.is_silent(*client)
-                || self.env.makes_mistake(Mistake::EndLeaseOfRetired)
-                    && Some(known.home.process) != table.process,
+            is_silent: table.is_silent(*client),
         });
         // Only other servers can change a record.
         absent

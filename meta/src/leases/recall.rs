@@ -1,11 +1,12 @@
-//! Gives write leases, and waits until they are given back (protocol LE10, DU1 and DU2).
+//! Waits until mounts of 0.3.0 have given back the write leases that servers of 0.3.0 have granted
+//! (protocol CL17). This server grants none. At level 2 none is left, and nothing here runs.
 //!
 //! **A request that has waited long enough fails or gets no attributes, but it never ends a
 //! lease.** The client would send its data later, and replace what others have written since.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
-use common::env::{Instant, Mistake};
+use common::env::Instant;
 use kv::KvError;
 use types::{
     id::{ClientId, InodeId, SessionId},
@@ -13,7 +14,7 @@ use types::{
     timeouts::{META_ATTEMPT_LIMIT, exceeds},
 };
 
-use super::{Asking, LeaseServer, writers::CONTENDED};
+use super::LeaseServer;
 use crate::leases::Opened;
 
 /// How long a request waits for a write lease. Then it goes on without attributes, or its client
@@ -66,6 +67,16 @@ impl Drop for Opening<'_> {
 }
 
 impl LeaseServer {
+    /// Whether clients may still have write leases.
+    pub(super) fn recalls(&self) -> bool {
+        !self.has_no_write_leases.load(Ordering::Relaxed)
+    }
+
+    /// Notes that no server of 0.3.0 can run any more, and that all of their leases are over.
+    pub fn end_recalls(&self) {
+        self.has_no_write_leases.store(true, Ordering::Relaxed);
+    }
+
     /// To be called before a transaction reads. See `were_written`.
     pub(crate) fn ended_leases(&self) -> u64 {
         self.table.lock().writers.ended()
@@ -84,7 +95,7 @@ impl LeaseServer {
     /// server.
     pub(crate) fn has_other_writer(&self, inode: InodeId, client: ClientId) -> bool {
         let has_lease = self.table.lock().writers.other(inode, client).is_some();
-        has_lease || self.has_earlier(client)
+        self.recalls() && (has_lease || self.has_earlier(client))
     }
 
     /// To be called before `were_written` by a transaction that stores sessions of these files.
@@ -97,48 +108,6 @@ impl LeaseServer {
             client,
             inodes,
         }
-    }
-
-    /// Gives a client the write lease of a file that it opens with this session. See
-    /// `Table::grant_write_lease`. Unless the file is new, the caller checks afterwards that no
-    /// other client has it open for writing.
-    pub(crate) fn grant_write_lease(&self, asking: Asking, opened: Opened, is_new: bool) -> bool {
-        let now = if is_new { asking.begun } else { self.env.now() };
-        // Otherwise a `Recall` may have come since the session was stored, and be forgotten.
-        let is_in_time = asking.begun + CONTENDED > now;
-        is_in_time
-            && self
-                .table
-                .lock()
-                .grant_write_lease(asking.client, opened, is_new, now)
-    }
-
-    /// Gives the write lease of a file to a client that has old data of it, whatever others know of
-    /// the file.
-    pub(crate) fn regrant_write_lease(&self, client: ClientId, opened: Opened) -> bool {
-        self.table.lock().writers.assume(client, opened)
-    }
-
-    /// Gives a client with old data the write lease of a file that no other client has open for
-    /// writing. A lease that another one still has here is an old one: its client has closed the
-    /// file at another server. It must not make this client discard its data.
-    ///
-    /// # Errors
-    /// Those of `recall`.
-    pub(crate) async fn reclaim_write_lease(
-        &self,
-        client: ClientId,
-        opened: Opened,
-        deadline: Instant,
-    ) -> Result<bool, KvError> {
-        self.recall(client, &[opened.inode], Patience::Needs(deadline))
-            .await?;
-        Ok(self.regrant_write_lease(client, opened))
-    }
-
-    /// Whether a client has got a write lease with this session.
-    pub(crate) fn has_write_lease(&self, client: ClientId, opened: Opened) -> bool {
-        self.table.lock().writers.has(client, opened)
     }
 
     /// Ends what a client has got with this session.
@@ -159,8 +128,7 @@ impl LeaseServer {
     }
 
     /// Answers for the write leases of a client whose record names this server, or a server that is
-    /// gone (protocol MS9). `None` if the record has changed since. The files get no write lease
-    /// with the sessions that they have now.
+    /// gone (protocol MS9). `None` if the record has changed since.
     ///
     /// # Errors
     /// Those of `recall`.
@@ -187,7 +155,7 @@ impl LeaseServer {
             self.recall_since(begun, *writer, files, patience).await?;
         }
         let was_written = {
-            let (now, mut table) = (self.env.now(), self.table.lock());
+            let mut table = self.table.lock();
             if table
                 .homes
                 .get(writer)
@@ -196,12 +164,7 @@ impl LeaseServer {
                 return Ok(None);
             }
             for inode in files {
-                if !self.env.makes_mistake(Mistake::LendAfterRecall) {
-                    table.writers.contend(*inode, now);
-                }
-                if !self.env.makes_mistake(Mistake::ForgetMovedLeases) {
-                    table.assume_earlier(*writer, *inode, SessionId(self.env.random_u128()));
-                }
+                table.assume_earlier(*writer, *inode, SessionId(self.env.random_u128()));
             }
             table.hides_earlier(*writer, files)
                 || request
@@ -257,12 +220,6 @@ impl LeaseServer {
                     begun + RECALL_LIMIT.min(deadline.saturating_duration_since(begun) / 2)
                 }
             };
-            if self.env.makes_mistake(Mistake::EndLeaseEarly) && now >= awaited.since + RECALL_LIMIT
-            {
-                let writers = &mut self.table.lock().writers;
-                writers.end_all(|writer| writer == awaited.client);
-                continue;
-            }
             if now >= limit {
                 let reason = format!(
                     "client {} has written inode {}, and has not sent the data to the storage nodes yet; `penstock status` shows whether they are away",

@@ -1,7 +1,7 @@
 //! For how long this server has not heard clients. Pure: the caller passes the time.
 //!
-//! **A client that counts as gone (protocol DU1) is always told that it was cut off when it
-//! returns** (protocol DU3). Both need that this server was reachable for a while, and the second
+//! **A client that counts as gone (protocol MS9) is always told that it was cut off when it
+//! returns** (protocol LE12). Both need that this server was reachable for a while, and the second
 //! needs the shorter silence.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -102,6 +102,8 @@ struct Scope {
     kv: Arc<dyn Kv>,
     leases: Arc<LeaseServer>,
     author: Option<Author>,
+    /// The author, if other clients may have write leases.
+    recaller: Option<Author>,
     /// `None` if they remove no files.
     open_elsewhere: Option<Arc<OpenElsewhere>>,
     /// How many of them have met write leases.
@@ -112,8 +114,6 @@ struct Scope {
     has_asked_again: AtomicBool,
     /// One of them has reached the mark of the new directory. It may still commit.
     has_marked: AtomicBool,
-    /// See `LeasedKv::is_alone`.
-    is_alone: AtomicBool,
     /// The last `RecallReply::ended` of other servers.
     ended: Mutex<BTreeMap<ProcessId, u64>>,
     /// Servers whose clients have answered with sessions. They are told `Done` when these are
@@ -130,6 +130,7 @@ impl Scope {
     ) -> Arc<Self> {
         Arc::new(Self {
             kv,
+            recaller: author.filter(|_| leases.recalls()),
             leases,
             author,
             open_elsewhere,
@@ -137,7 +138,6 @@ impl Scope {
             has_old: AtomicBool::new(false),
             has_asked_again: AtomicBool::new(false),
             has_marked: AtomicBool::new(false),
-            is_alone: AtomicBool::new(false),
             ended: Mutex::default(),
             answered: Mutex::default(),
         })
@@ -172,12 +172,6 @@ impl LeasedKv {
     /// the client must not keep it.
     pub(crate) fn has_old(&self) -> bool {
         self.scope.has_old.load(Relaxed)
-    }
-
-    /// On a shared store: whether the operation has opened a file that no other client has open for
-    /// writing, and that no client of another server may know.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.scope.is_alone.load(Relaxed)
     }
 
     fn wrap(scope: &Arc<Scope>, inner: Box<dyn Transaction>) -> Box<LeasedTransaction> {
@@ -226,7 +220,7 @@ struct LeasedTransaction {
     /// What `LeaseServer::ended_leases` returned at the beginning.
     begun: u64,
     /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it
-    /// has no author.
+    /// recalls nothing.
     read: SmallVec<[InodeId; 4]>,
     opened: Vec<InodeId>,
     changes: Changes,
@@ -345,11 +339,7 @@ impl LeasedTransaction {
 
     async fn commit_recalling(&mut self) -> Result<CommitVersion, KvError> {
         let leases = self.scope.leases.clone();
-        let Some(author) = self
-            .scope
-            .author
-            .filter(|_| !leases.env.makes_mistake(Mistake::SkipRecall))
-        else {
+        let Some(author) = self.scope.recaller else {
             return self.commit_announced().await;
         };
         if self.elsewhere.is_some() {
@@ -378,7 +368,7 @@ impl Transaction for LeasedTransaction {
             return Read::later(self.get_shared(key, mode));
         }
         if let (Some(author), Some((inode, _))) =
-            (self.scope.author, split_inode_key(inode::PREFIX, key))
+            (self.scope.recaller, split_inode_key(inode::PREFIX, key))
         {
             self.read.push(inode);
             if self.scope.leases.has_earlier(author.client) {
@@ -427,7 +417,7 @@ impl Transaction for LeasedTransaction {
     }
 
     fn set(&mut self, key: &[u8], value: &[u8]) {
-        if self.scope.author.is_some() {
+        if self.scope.recaller.is_some() {
             let opened = split_inode_key(session::PREFIX, key);
             self.opened.extend(opened.map(|(inode, _)| inode));
         }

@@ -485,43 +485,6 @@ impl Table {
         true
     }
 
-    /// Gives a client the write lease of a file that it has opened, if no other client may know the
-    /// file. A file `is_new` if it is created only after this call.
-    pub(super) fn grant_write_lease(
-        &mut self,
-        client: ClientId,
-        Opened { inode, session }: Opened,
-        is_new: bool,
-        now: Instant,
-    ) -> bool {
-        if !self.has_term(client, now) {
-            return false;
-        }
-        let facts = [Fact::Inode(inode)];
-        if !is_new {
-            if self.earlier.terms_end(Some(client), false, now).is_some() {
-                return false;
-            }
-            let holders = self.holders.get(&facts[0].lease());
-            let mut terms = holders
-                .into_iter()
-                .flatten()
-                .filter_map(|(id, _)| self.terms.get(id));
-            if terms.any(|term| term.client != client && term.until > now) {
-                return false;
-            }
-        }
-        let is_granted = self
-            .writers
-            .grant_write_lease(client, Opened { inode, session }, now);
-        if is_granted && !is_new {
-            // Others may be reading the file now. They must not keep the answer.
-            self.recent.begin(Some(client), &facts);
-            self.recent.end(Some(client), &facts);
-        }
-        is_granted
-    }
-
     /// Asks the other clients that have the write leases of these files for them. `None` if there
     /// are none.
     pub(super) fn recall(

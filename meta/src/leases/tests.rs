@@ -64,8 +64,9 @@ impl LeaseServer {
         granted.is_cacheable && granted.except.is_empty()
     }
 
-    fn lends_file(&self, client: ClientId, opened: Opened, is_new: bool) -> bool {
-        self.grant_write_lease(self.present(client), opened, is_new)
+    /// Notes a write lease that a server of 0.3.0 has granted.
+    fn assumes(&self, client: ClientId, opened: Opened) -> bool {
+        self.table.lock().writers.assume(client, opened)
     }
 
     async fn change(&self, author: Option<Changer>, facts: Vec<Fact>) -> Announced<'_> {
@@ -262,29 +263,6 @@ async fn after_many_notices_a_lease_ends_until_the_client_reads_again() {
     assert_eq!(leases.table.lock().counts(), (0, 0));
 }
 
-/// What a reader has asked for before the lease was given must not be kept.
-#[tokio::test(start_paused = true)]
-async fn a_write_lease_ends_what_others_are_reading() {
-    let env = Env::seeded(1);
-    let leases = LeaseServer::new(&env);
-    let _clients = (
-        Client::new(&leases, WRITER).await,
-        Client::new(&leases, READER).await,
-    );
-    let (file, session) = (InodeId(300), SessionId(1));
-    let reading = leases.ticket();
-    assert!(leases.lends_file(
-        WRITER,
-        Opened {
-            inode: file,
-            session
-        },
-        false
-    ));
-    assert!(!leases.lends(READER, reading, &[Fact::Inode(file)]));
-    assert!(leases.lends(WRITER, reading, &[Fact::Inode(file)]));
-}
-
 /// Checks protocol DU8.
 #[tokio::test(start_paused = true)]
 async fn a_client_is_asked_before_it_removes_a_file_that_it_does_not_expect() {
@@ -454,7 +432,7 @@ async fn an_old_lease_of_the_reader_does_not_hide_that_of_a_writer_that_has_move
     let (env, inode) = (Env::seeded(1), InodeId(9));
     let (leases, session) = (LeaseServer::new(&env), types::id::SessionId(1));
     leases.succeed(vec![WRITER]);
-    assert!(leases.regrant_write_lease(READER, Opened { inode, session }));
+    assert!(leases.assumes(READER, Opened { inode, session }));
     let request = types::rpc::meta::RecallRequest {
         reader: READER,
         writer: WRITER,
@@ -473,23 +451,7 @@ async fn an_old_lease_of_the_reader_does_not_hide_that_of_a_writer_that_has_move
     );
 }
 
-/// Protocol DU3. A review with real processes has lost the closed files of a suspended writer.
-#[tokio::test(start_paused = true)]
-async fn an_old_lease_of_another_client_does_not_make_a_writer_discard_its_data() {
-    let (env, inode) = (Env::seeded(1), InodeId(9));
-    let leases = LeaseServer::new(&env);
-    let [old, new] = [1, 2].map(|id| Opened {
-        inode,
-        session: types::id::SessionId(id),
-    });
-    assert!(leases.regrant_write_lease(READER, old));
-    let mut reclaimed = pin!(leases.reclaim_write_lease(WRITER, new, env.now() + CUT_OFF));
-    assert!((&mut reclaimed).now_or_never().is_none());
-    leases.take_back(READER, old);
-    assert!(reclaimed.await.unwrap());
-}
-
-/// Checks protocol DU2.
+/// Checks protocol CL17.
 #[tokio::test(start_paused = true)]
 async fn a_listing_waits_only_once_for_an_old_lease_and_that_of_a_writer_that_has_moved() {
     let (env, third) = (Env::seeded(1), ClientId(77));
@@ -499,7 +461,7 @@ async fn a_listing_waits_only_once_for_an_old_lease_and_that_of_a_writer_that_ha
         inode: InodeId(9),
         session: types::id::SessionId(1),
     };
-    assert!(leases.regrant_write_lease(third, old));
+    assert!(leases.assumes(third, old));
     let request = types::rpc::meta::RecallRequest {
         reader: READER,
         writer: WRITER,

@@ -1,14 +1,10 @@
-//! Write leases: the files that only one client writes and that no other client has looked at since
-//! (protocol LE10). The client keeps what it writes, and its length and times, until the server
-//! asks for them.
+//! The write leases of 0.3.0 that this server assumes (protocol CL17). A mount with such a lease
+//! keeps what it writes, also after a close, until a server asks for it.
 //!
-//! **A lease ends only when its client has ended or given back each of its sessions, or is gone**
-//! (protocol DU1). While it lasts, no other client has a session that writes the file.
+//! **A lease ends only when its client has ended or given back each of its sessions, or is gone**.
+//! While it lasts, no other client has a session that writes the file.
 
-use std::{
-    collections::{BTreeMap, HashMap, hash_map::Entry},
-    time::Duration,
-};
+use std::collections::{BTreeMap, HashMap, hash_map::Entry};
 
 use common::env::Instant;
 use types::id::{ClientId, InodeId, SessionId};
@@ -18,18 +14,8 @@ use crate::leases::Opened;
 /// The number of a term.
 pub(super) type TermId = u64;
 
-/// With more write leases, no client gets another one.
-const WRITERS_MAX: usize = 1_000_000;
-/// Further opens of a file do not prolong its lease.
-const OPENS_MAX: usize = 64;
-/// The most sessions of a lease, with those for old data.
+/// The most sessions of a lease.
 const SESSIONS_MAX: usize = 1024;
-/// After another client has used a file, no client gets its write lease for this long. Otherwise a
-/// program that opens the file again and again would always have it, and others would never read
-/// the file.
-pub(super) const CONTENDED: Duration = Duration::from_secs(10);
-/// With more such files, those that are contended no more are forgotten.
-const CONTENDED_MAX: usize = 10_000;
 /// Inodes share this number of slots by their ids.
 const SLOTS: u64 = 4096;
 
@@ -45,14 +31,10 @@ pub(super) struct Writer {
     recalled: Option<Instant>,
 }
 
-/// The write leases that this server has given, by file.
+/// The write leases that this server assumes, by file.
 #[derive(Debug)]
 pub(super) struct Writers {
     files: HashMap<InodeId, Writer>,
-    /// When another client has last used these files.
-    contended: HashMap<InodeId, Instant>,
-    /// How many of them were left when old ones were last forgotten.
-    contended_left: usize,
     /// The clients whose sessions of these files are being committed.
     opening: HashMap<InodeId, Vec<ClientId>>,
     /// The clients that were asked for a lease and have given back none since then.
@@ -70,8 +52,6 @@ impl Default for Writers {
     fn default() -> Self {
         Self {
             files: HashMap::new(),
-            contended: HashMap::new(),
-            contended_left: 0,
             opening: HashMap::new(),
             unanswered: BTreeMap::new(),
             ended: 0,
@@ -101,23 +81,6 @@ impl Writers {
         writer.filter(|writer| *writer != client)
     }
 
-    /// Gives a lease, unless another client uses the file or has used it a moment ago.
-    pub(super) fn grant_write_lease(
-        &mut self,
-        client: ClientId,
-        opened: Opened,
-        now: Instant,
-    ) -> bool {
-        let contended = self.contended.get(&opened.inode);
-        let is_contended = contended.is_some_and(|since| *since + CONTENDED > now);
-        let is_ending =
-            |writer: &Writer| writer.recalled.is_some() || writer.sessions.len() >= OPENS_MAX;
-        let is_refused = self.files.len() >= WRITERS_MAX
-            || is_contended
-            || self.files.get(&opened.inode).is_some_and(is_ending);
-        !is_refused && self.assume(client, opened)
-    }
-
     /// Notes a lease that protects data which the client has already. Returns false if another
     /// client has the lease or is opening the file.
     pub(super) fn assume(&mut self, client: ClientId, Opened { inode, session }: Opened) -> bool {
@@ -138,13 +101,6 @@ impl Writers {
             writer.sessions.push((session, None));
         }
         true
-    }
-
-    /// Whether a client has got the lease with this session.
-    pub(super) fn has(&self, client: ClientId, Opened { inode, session }: Opened) -> bool {
-        let writer = self.files.get(&inode);
-        let writer = writer.filter(|writer| writer.client == client);
-        writer.is_some_and(|writer| writer.sessions.iter().any(|(id, _)| *id == session))
     }
 
     /// Takes a session out of a lease. The lease ends with the last one.
@@ -180,20 +136,10 @@ impl Writers {
         inode: InodeId,
         now: Instant,
     ) -> Option<(&mut Writer, Instant)> {
-        self.contend(inode, now);
         let writer = self.files.get_mut(&inode)?;
         let first = *self.unanswered.entry(writer.client).or_insert(now);
         let since = *writer.recalled.get_or_insert(first);
         Some((writer, since))
-    }
-
-    /// Notes that another client uses a file, so that no client gets its lease for a while.
-    pub(super) fn contend(&mut self, inode: InodeId, now: Instant) {
-        if self.contended.len() >= CONTENDED_MAX.max(2 * self.contended_left) {
-            self.contended.retain(|_, since| *since + CONTENDED > now);
-            self.contended_left = self.contended.len();
-        }
-        self.contended.insert(inode, now);
     }
 
     /// Notes that a client has given back a lease, or has come back.
@@ -268,14 +214,10 @@ mod tests {
 
     #[test]
     fn a_lease_ends_with_the_last_of_its_sessions() {
-        let now = Env::seeded(1).now();
         for order in [[10, 11], [11, 10]] {
             let mut writers = Writers::default();
-            assert!(
-                writers.grant_write_lease(ONE, opened(10), now)
-                    && !writers.grant_write_lease(OTHER, opened(20), now)
-            );
-            assert!(writers.grant_write_lease(ONE, opened(11), now));
+            assert!(writers.assume(ONE, opened(10)) && !writers.assume(OTHER, opened(20)));
+            assert!(writers.assume(ONE, opened(11)));
             for _late_copy in 0..2 {
                 writers.end(ONE, opened(order[0]));
                 writers.end(OTHER, opened(order[1]));
@@ -283,43 +225,34 @@ mod tests {
             assert_eq!(writers.other(FILE, OTHER), Some(ONE));
             assert_eq!(writers.other(FILE, ONE), None);
             writers.end(ONE, opened(order[1]));
-            assert!(writers.grant_write_lease(OTHER, opened(20), now));
+            assert!(writers.assume(OTHER, opened(20)));
             writers.end_all(|client| client == OTHER);
             assert_eq!(writers.other(FILE, ONE), None);
         }
     }
 
     #[test]
-    fn a_file_that_others_use_is_not_lent_for_a_while() {
+    fn a_transaction_learns_of_leases_that_have_ended_since_it_began() {
         let now = Env::seeded(1).now();
         let mut writers = Writers::default();
         let before = writers.ended();
-        assert!(
-            writers.grant_write_lease(ONE, opened(10), now)
-                && !writers.has_ended_since(FILE, OTHER, before)
-        );
+        assert!(writers.assume(ONE, opened(10)) && !writers.has_ended_since(FILE, OTHER, before));
         assert!(writers.recall(FILE, now).is_some());
-        assert!(!writers.grant_write_lease(ONE, opened(11), now + CONTENDED));
         writers.end(ONE, opened(10));
         assert!(writers.has_ended_since(FILE, OTHER, before));
         assert!(!writers.has_ended_since(FILE, OTHER, writers.ended()));
         // Its own leases do not concern a client.
         assert!(!writers.has_ended_since(FILE, ONE, before));
-        assert!(!writers.grant_write_lease(ONE, opened(11), now));
-        assert!(writers.grant_write_lease(ONE, opened(11), now + CONTENDED));
     }
 
     #[test]
-    fn a_file_that_another_client_is_opening_is_not_lent() {
-        let now = Env::seeded(1).now();
+    fn a_file_that_another_client_is_opening_has_no_lease() {
         let mut writers = Writers::default();
         writers.opens(FILE, OTHER);
         writers.opens(FILE, OTHER);
         writers.note_open(FILE, OTHER);
-        assert!(
-            !writers.grant_write_lease(ONE, opened(10), now) && !writers.assume(ONE, opened(10))
-        );
+        assert!(!writers.assume(ONE, opened(10)));
         writers.note_open(FILE, OTHER);
-        assert!(writers.grant_write_lease(ONE, opened(10), now));
+        assert!(writers.assume(ONE, opened(10)));
     }
 }

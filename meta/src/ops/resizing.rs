@@ -7,7 +7,7 @@ use types::{
     rpc::meta::LengthReport,
 };
 
-use super::Context;
+use crate::operation::Context;
 use crate::{
     error::{MetaError, Need},
     filesets::limits::counting,

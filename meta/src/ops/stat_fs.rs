@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::rpc::meta::{StatFs, StatFsReply};
 
-use super::{Context, Operation};
+use crate::operation::{Context, Operation};
 use crate::{error::MetaError, store};
 
 #[async_trait]

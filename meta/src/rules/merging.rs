@@ -198,6 +198,9 @@ pub fn swapped(stack: &Stack, old: &[Layer], new: Layer) -> Option<Stack> {
     Some(stack)
 }
 
+/// A file with more frozen layers is queued for a merge (protocol RW1).
+pub const LAYERS_WANTED: usize = 8;
+
 #[cfg(test)]
 mod tests {
     use types::{

@@ -1,13 +1,11 @@
-//! Runs an operation until it has all that it needs, and commits it.
-//!
-//! The loop knows the operation only as `dyn Attempt`. Otherwise it would be compiled for each of
-//! more than fifty operations.
+//! Runs the operation of one request: chooses its new inode and its author, and makes its failure
+//! final.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
-use common::{env::Instant, trace};
+use common::env::Instant;
 use futures::future::BoxFuture;
-use kv::{ReadMode, transact};
+use kv::transact;
 use types::{
     id::{ClientId, InodeId},
     rpc::Caller,
@@ -16,13 +14,15 @@ use types::{
 
 use super::{
     Namespace, Ran,
-    call::{Attempt, Call, Typed},
-    leasing::NewWriteLease,
+    call::{Call, Typed},
 };
 use crate::{
     error::MetaError,
-    leases::{Asking, Author, LeasedKv, Reading},
-    ops::{self, Context, Operation},
+    leases::{Asking, Author, Reading},
+    operation::{
+        self, Operation,
+        executor::{Server as _, Step, execute},
+    },
     store,
 };
 
@@ -38,7 +38,6 @@ impl Namespace {
         Ok(Ran {
             response: call.into_response(),
             is_new: ran.is_new,
-            is_alone: ran.is_alone,
         })
     }
 
@@ -51,8 +50,13 @@ impl Namespace {
         request: &M::Request,
         error: MetaError,
     ) -> MetaError {
-        self.make_final_as(caller, deadline, ops::recorded_as::<M>(request), error)
-            .await
+        self.make_final_as(
+            caller,
+            deadline,
+            operation::recorded_as::<M>(request),
+            error,
+        )
+        .await
     }
 
     /// The part of `make_final` that does not depend on the type of the operation.
@@ -117,43 +121,6 @@ impl Namespace {
         Ok(fresh)
     }
 
-    /// Waits for a while until no other client has the write lease of a file.
-    async fn recall(&self, author: Author, inode: InodeId) -> Result<(), MetaError> {
-        let reading = Reading::Names;
-        let kv = self
-            .kv
-            .on_behalf_of(Some(Author { reading, ..author }), &Arc::default());
-        let load = transact(&self.env, &kv, author.deadline, |txn| {
-            Box::pin(store::inode::load(txn, inode, ReadMode::Snapshot))
-        });
-        load.await.map(drop)
-    }
-
-    /// Runs an attempt and commits it. As long as it returns a `Need`, satisfies that and runs it
-    /// again.
-    pub(super) async fn until_satisfied(
-        &self,
-        kv: &LeasedKv,
-        ctx: &mut Context<'_>,
-        deadline: Instant,
-        attempt: &dyn Attempt,
-    ) -> Result<(), MetaError> {
-        loop {
-            let result = {
-                let ctx = &*ctx;
-                let run = transact(&self.env, kv, deadline, |txn| attempt.run(txn, ctx));
-                trace::waiting("transaction", std::pin::pin!(run)).await
-            };
-            match result {
-                Err(MetaError::Needs(need)) => self.satisfy(ctx, need, deadline).await?,
-                result => {
-                    self.wake_collector(ctx);
-                    return result;
-                }
-            }
-        }
-    }
-
     /// Runs an operation and commits it. The response is in `call` then.
     ///
     /// `asking` is `None` if the client gets no leases. It is renewed if the request has to wait
@@ -176,7 +143,7 @@ impl Namespace {
             InodeId(0)
         };
         self.served.fetch_add(1, Ordering::Relaxed);
-        let mut ctx = self.context(caller, fresh);
+        let ctx = self.context(caller, fresh);
         let client = if plan.tells_caller {
             ClientId(0)
         } else {
@@ -193,36 +160,23 @@ impl Namespace {
             // A library client lists a directory for the attributes.
             author.reading = Reading::Attributes;
         }
-        let kv = self.kv.on_behalf_of(Some(author), &ctx.open_elsewhere);
-        let session = plan.session.filter(|_| !caller.fields.declines_write_lease);
-        let leased = NewWriteLease::new(self, *asking, fresh, session);
-        let result = self.until_satisfied(&kv, &mut ctx, deadline, call).await;
-        ctx.admissions.clear();
-        self.end_closed(&ctx.open_elsewhere, deadline).await;
+        let mut steps = [Step { ctx, attempt: call }];
+        let executed = execute(self, Some(author), &mut steps, deadline).await;
+        let [Step { ctx, .. }] = steps;
         let hides_names = ctx.hides_names.load(Ordering::Relaxed);
-        let is_new = !ctx.replayed.load(Ordering::Relaxed) && !kv.has_old();
-        if let Err(MetaError::ProgramWritten { inode }) = &result {
-            // Its client may have closed it, and is about to end the session. The caller asks
-            // again.
-            Box::pin(self.recall(author, *inode)).await?;
-            // Until then, it cannot end sessions of the previous server.
-            self.leases
-                .until_terms_end(Some(caller.client), false, self.env.now())
-                .await;
-        }
-        result.map_err(|error| match error {
+        let is_replayed = ctx.replayed.load(Ordering::Relaxed);
+        drop(ctx);
+        let executed = executed.map_err(|error| match error {
             MetaError::NotFound { parent } if hides_names => MetaError::NotFoundUnlisted { parent },
             error => error,
         })?;
-        if author.reading == Reading::Names && kv.has_old() {
+        if author.reading == Reading::Names && executed.has_old {
             // Other clients have written files whose attributes the listing contains.
             call.drop_attributes();
         }
-        leased.keep_if(call.written());
-        Ok(Ran {
-            response: (),
-            is_new: is_new && !hides_names,
-            is_alone: kv.is_alone(),
-        })
+        Ok(Ran::new(
+            (),
+            !is_replayed && !executed.has_old && !hides_names,
+        ))
     }
 }

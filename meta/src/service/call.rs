@@ -8,7 +8,6 @@ use futures::future::BoxFuture;
 use kv::Transaction;
 use types::{
     envelope::{ReplyFields, encode_reply},
-    id::SessionId,
     inode::Inode,
     lease::Fact,
     rpc::meta::Hold,
@@ -16,32 +15,14 @@ use types::{
 
 use crate::{
     error::MetaError,
-    leases::{Opened, Reading},
-    ops::{self, Context, Operation},
+    leases::Reading,
+    operation::{
+        self, Context, Operation,
+        executor::{Attempt, keep_result},
+    },
 };
 
 const HAS_RESPONSE: &str = "only a run with a response is committed";
-
-/// One run of an operation in a transaction. It keeps the response of the last run.
-pub(super) trait Attempt: Sync {
-    fn run<'a>(
-        &'a self,
-        txn: &'a mut dyn Transaction,
-        ctx: &'a Context<'_>,
-    ) -> BoxFuture<'a, Result<(), MetaError>>;
-}
-
-/// Puts the result of `run` into `slot`, so that an `Attempt` need not name its type.
-pub(super) fn keep_result<'a, T: Send>(
-    run: impl Future<Output = Result<T, MetaError>> + Send + 'a,
-    slot: &'a Mutex<Option<T>>,
-) -> BoxFuture<'a, Result<(), MetaError>> {
-    Box::pin(async move {
-        let result = run.await?;
-        *slot.lock() = Some(result);
-        Ok(())
-    })
-}
 
 /// What `Operation` says about a request before it runs.
 pub(super) struct Plan<'a> {
@@ -50,9 +31,9 @@ pub(super) struct Plan<'a> {
     pub(super) makes_inode: bool,
     pub(super) tells_caller: bool,
     pub(super) is_read: bool,
+    pub(super) opens_for_writing: bool,
     pub(super) reading: Reading,
     pub(super) hold: Option<&'a Hold>,
-    pub(super) session: Option<SessionId>,
 }
 
 /// A request of any operation, and its response. `Operation` explains the methods. Those that take
@@ -62,7 +43,6 @@ pub(super) trait Call: Attempt + Send {
     fn missing(&self, error: &MetaError) -> Option<Fact>;
     fn seen(&mut self) -> Vec<Fact>;
     fn files(&mut self) -> Vec<&Inode>;
-    fn written(&mut self) -> Option<Opened>;
     fn drop_attributes(&mut self);
     fn encode_reply(&mut self, fields: &ReplyFields) -> Vec<u8>;
 }
@@ -96,20 +76,23 @@ impl<M: Operation> Attempt for Typed<'_, M> {
         txn: &'a mut dyn Transaction,
         ctx: &'a Context<'_>,
     ) -> BoxFuture<'a, Result<(), MetaError>> {
-        keep_result(ops::attempt::<M>(txn, ctx, self.request), &self.response)
+        keep_result(
+            operation::attempt::<M>(txn, ctx, self.request),
+            &self.response,
+        )
     }
 }
 
 impl<M: Operation> Call for Typed<'_, M> {
     fn plan(&self) -> Plan<'_> {
         Plan {
-            recorded_as: ops::recorded_as::<M>(self.request),
+            recorded_as: operation::recorded_as::<M>(self.request),
             makes_inode: M::MAKES_INODE,
             tells_caller: M::TELLS_CALLER,
             is_read: M::is_read(self.request),
+            opens_for_writing: M::opens_for_writing(self.request),
             reading: M::READING,
             hold: M::hold(self.request),
-            session: M::session(self.request),
         }
     }
 
@@ -123,10 +106,6 @@ impl<M: Operation> Call for Typed<'_, M> {
 
     fn files(&mut self) -> Vec<&Inode> {
         M::files(self.response())
-    }
-
-    fn written(&mut self) -> Option<Opened> {
-        M::written(self.request, self.response())
     }
 
     fn drop_attributes(&mut self) {

@@ -21,6 +21,7 @@ use types::{
 use super::Namespace;
 use crate::{
     error::MetaError,
+    operation::executor::Server as _,
     rules::{grant, permission},
     store,
 };

@@ -1,15 +1,10 @@
 //! Changes of one inode that arrive at the same time (`merge`) run together in one transaction.
 
-use std::{
-    pin::pin,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{pin::pin, sync::atomic::Ordering};
 
-use common::{
-    env::Instant,
-    trace::{self, Subject},
-};
-use kv::{KvError, transact};
+use common::{env::Instant, sync::Mutex, trace};
+use futures::future::BoxFuture;
+use kv::{KvError, Transaction};
 use types::{
     id::{ClientId, InodeId},
     inode::Inode,
@@ -20,7 +15,32 @@ use super::{
     Namespace, Ran,
     merge::{self, Change, Merged, Part, Waiting},
 };
-use crate::{error::MetaError, leases::Author, metrics, ops::Context};
+use crate::{
+    error::MetaError,
+    leases::Author,
+    metrics,
+    operation::{
+        Context,
+        executor::{Attempt, Server as _, Step, execute, keep_result},
+    },
+};
+
+/// A change of a batch, and the result of its last run.
+struct Changing<'a>(&'a Change, Mutex<Option<Inode>>);
+
+impl Attempt for Changing<'_> {
+    fn first_keys(&self, caller: &Caller) -> Vec<Vec<u8>> {
+        self.0.first_keys(caller)
+    }
+
+    fn run<'a>(
+        &'a self,
+        txn: &'a mut dyn Transaction,
+        ctx: &'a Context<'_>,
+    ) -> BoxFuture<'a, Result<(), MetaError>> {
+        keep_result(self.0.attempt(txn, ctx), &self.1)
+    }
+}
 
 impl Namespace {
     /// Runs a change of an inode. Concurrent changes of the same inode are batched (`merge`).
@@ -81,7 +101,7 @@ impl Namespace {
     }
 
     /// Makes the change of a request and those of others in one transaction. `None` means that none
-    /// of them was made, and that each is to be retried by itself.
+    /// of them was made. Each that was not made is retried by itself.
     async fn change_for<M: Merged>(
         &self,
         caller: &Caller,
@@ -101,68 +121,37 @@ impl Namespace {
         inode
     }
 
-    /// Makes several changes in one transaction. `None` means that none of them was made.
+    /// Makes the first of several changes in one transaction, and returns their results. `None`
+    /// means that none of them was made.
     async fn change_together(
         &self,
         deadline: Instant,
         changes: &[(&Caller, &Change)],
     ) -> Option<Vec<Inode>> {
-        let _step = trace::step("transaction", Subject::None);
-        let (caller, _) = changes.first()?;
-        let mut contexts: Vec<Context<'_>> = changes
-            .iter()
-            .map(|(caller, _)| self.context(caller, InodeId(0)))
-            .collect();
-        let open = Arc::new(self.leases.open_elsewhere());
-        for ctx in &mut contexts {
-            ctx.open_elsewhere = open.clone();
-        }
-        let is_author = changes
-            .iter()
-            .all(|(other, _)| other.client == caller.client);
-        let client = if is_author {
-            caller.client
-        } else {
-            ClientId(0)
-        };
-        let author = Author {
-            is_batch: true,
-            ..Author::new(client, deadline)
-        };
+        let client = changes.first()?.0.client;
+        let is_author = changes.iter().all(|(other, _)| other.client == client);
+        let author = Author::new(if is_author { client } else { ClientId(0) }, deadline);
         // On a shared store, only the transaction can find out whether another client has a write
         // lease.
         let author = (is_author || self.leases.peers().is_some()).then_some(author);
-        let kv = self.kv.on_behalf_of(author, &open);
-        let changed: Result<Vec<Inode>, MetaError> = {
-            let contexts = &contexts;
-            transact(&self.env, &kv, deadline, |txn| {
-                Box::pin(async move {
-                    if txn.is_remote() {
-                        let keys = changes.iter();
-                        let keys = keys.flat_map(|(caller, change)| change.first_keys(caller));
-                        txn.prefetch(Vec::from_iter(keys).into()).await?;
-                    }
-                    let mut inodes = Vec::with_capacity(changes.len());
-                    for ((_, change), ctx) in changes.iter().zip(contexts) {
-                        inodes.push(change.attempt(txn, ctx).await?);
-                    }
-                    Ok(inodes)
-                })
-            })
-            .await
-        };
-        let inodes = match changed {
-            Ok(inodes) => inodes,
-            Err(error) => {
-                tracing::debug!(%error, "a batch of changes failed; each is retried by itself");
-                return None;
-            }
-        };
-        metrics::merged(changes.len() - 1);
-        if let Some(ctx) = contexts.first() {
-            self.end_closed(&ctx.open_elsewhere, deadline).await;
-        }
-        contexts.iter().for_each(|ctx| self.wake_collector(ctx));
-        Some(inodes)
+        let attempts = Vec::from_iter(changes.iter().map(|(_, it)| Changing(it, Mutex::new(None))));
+        let steps = changes
+            .iter()
+            .zip(&attempts)
+            .map(|((caller, _), attempt)| Step {
+                ctx: self.context(caller, InodeId(0)),
+                attempt,
+            });
+        let executed = execute(self, author, &mut Vec::from_iter(steps), deadline).await;
+        let count = executed
+            .inspect_err(|error| tracing::debug!(%error, "a batch of changes failed; each is retried by itself"))
+            .ok()?
+            .count;
+        metrics::merged(count - 1);
+        attempts
+            .into_iter()
+            .take(count)
+            .map(|it| it.1.into_inner())
+            .collect()
     }
 }

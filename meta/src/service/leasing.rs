@@ -1,23 +1,19 @@
 //! Answers requests of clients that have leases, and renews these (protocol LE1 to LE8).
 
-use std::{cell::Cell, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use common::env::Instant;
-use kv::Kv as _;
 use net::{Incoming, Router};
 use role::OPERATION_COST;
 use types::{
     codec::encode_body,
     envelope::{ReplyFields, ReplyLease, encode_reply},
-    id::{InodeId, SessionId},
-    inode::Inode,
     lease::Fact,
     rpc::{
         Caller,
-        meta::{Follow, FollowReply, FollowRequest, GiveBack, Reclaim, ReclaimRequest},
+        meta::{Batch, ENTRIES_MAX, Follow, FollowReply, FollowRequest, GiveBack},
     },
-    status::{Detail, Status, StatusCode},
-    user::Identity,
+    status::{Detail, Status},
 };
 
 use super::{
@@ -28,7 +24,7 @@ use super::{
 use crate::{
     error::MetaError,
     leases::{Asking, Granted, LeaseServer, Opened},
-    ops::Operation,
+    operation::Operation,
     store,
 };
 
@@ -71,18 +67,12 @@ impl Cacheable<'_> {
         ran: &Ran<M::Response>,
     ) -> Vec<u8> {
         let granted = self.grant_response(ran, || M::seen(request, &ran.response));
-        encode_reply(&ran.response, Some(&reply_fields(granted, false)))
-    }
-
-    /// Encodes the reply to a batch, and grants leases on its files.
-    pub(super) fn encode_all(&self, files: Vec<Option<Inode>>) -> Vec<u8> {
-        let granted = self.grant(|| files.iter().flatten().map(Fact::attributes).collect());
-        encode_reply(&files, Some(&reply_fields(granted, false)))
+        encode_reply(&ran.response, Some(&reply_fields(granted)))
     }
 }
 
 /// What a reply says about the leases that the client has got.
-fn reply_fields(granted: Granted, has_write_lease: bool) -> ReplyFields {
+fn reply_fields(granted: Granted) -> ReplyFields {
     /// A response with more exceptions is not cacheable, so that they cannot make a reply too
     /// large.
     const EXCEPT_BYTES_MAX: usize = 4096;
@@ -91,62 +81,10 @@ fn reply_fields(granted: Granted, has_write_lease: bool) -> ReplyFields {
     if !granted.is_cacheable || !fits {
         return ReplyFields::default();
     }
-    let lease = if has_write_lease {
-        ReplyLease::Write
-    } else {
-        ReplyLease::Cacheable
-    };
     ReplyFields {
-        lease: Some(lease),
+        lease: Some(ReplyLease::Cacheable),
         except,
         ..ReplyFields::default()
-    }
-}
-
-/// The write lease of a file that an operation may create. The client gets it before others can
-/// find the file. It ends when this is dropped, unless the operation has created the file.
-pub(super) struct NewWriteLease<'a> {
-    leases: &'a LeaseServer,
-    asking: Option<Asking>,
-    leased: Cell<Option<Opened>>,
-}
-
-impl<'a> NewWriteLease<'a> {
-    pub(super) fn new(
-        namespace: &'a Namespace,
-        asking: Option<Asking>,
-        fresh: InodeId,
-        session: Option<SessionId>,
-    ) -> Self {
-        let leases = &*namespace.leases;
-        let leased = session
-            .filter(|_| fresh != InodeId(0))
-            .map(|session| Opened {
-                inode: fresh,
-                session,
-            });
-        let is_granted =
-            |leased: &Opened| asking.is_some_and(|it| leases.grant_write_lease(it, *leased, true));
-        Self {
-            leases,
-            asking,
-            leased: Cell::new(leased.filter(is_granted)),
-        }
-    }
-
-    /// `written` is the file that the operation has opened.
-    pub(super) fn keep_if(&self, written: Option<Opened>) {
-        if self.leased.get() == written {
-            self.leased.set(None);
-        }
-    }
-}
-
-impl Drop for NewWriteLease<'_> {
-    fn drop(&mut self) {
-        if let (Some(asking), Some(leased)) = (self.asking, self.leased.get()) {
-            self.leases.take_back(asking.client, leased);
-        }
     }
 }
 
@@ -189,7 +127,7 @@ impl Namespace {
         let (caller, deadline) = (&incoming.caller, incoming.deadline);
         let Plan {
             recorded_as,
-            makes_inode,
+            opens_for_writing,
             is_read,
             ..
         } = call.plan();
@@ -228,85 +166,19 @@ impl Namespace {
                 });
             }
         };
-        let has_write_lease = match (call.written(), lease.asking) {
-            (Some(opened), Some(asking)) if granted.is_cacheable => {
-                self.grant_write_lease(caller, asking, opened, makes_inode, ran.is_alone)
-                    .await
-            }
-            _ => false,
-        };
-        let mut fields = reply_fields(granted, has_write_lease);
+        let mut fields = reply_fields(granted);
         // An older response may show permissions that have been taken away since.
         if let Some(client) = incoming.limited().filter(|_| ran.is_new) {
-            let has_session = call.written().is_some();
             let files = call.files();
-            capabilities::attach(&mut fields, client, files, has_session, self.env.now());
+            capabilities::attach(
+                &mut fields,
+                client,
+                files,
+                opens_for_writing,
+                self.env.now(),
+            );
         }
         Ok(call.encode_reply(&fields))
-    }
-
-    /// Gives a client the write lease of a file that it has opened, if no other client may know the
-    /// file or has it open for writing.
-    async fn grant_write_lease(
-        &self,
-        caller: &Caller,
-        asking: Asking,
-        opened: Opened,
-        may_be_new: bool,
-        is_alone: bool,
-    ) -> bool {
-        let (client, is_shared) = (caller.client, self.leases.peers().is_some());
-        if may_be_new && self.leases.has_write_lease(client, opened) {
-            return true;
-        }
-        // A client that opens a file for itself does not note the lease, and so it would not give
-        // it back when it is idle.
-        if caller.identity == Identity::of_client()
-            || caller.fields.declines_write_lease
-            || is_shared && !is_alone
-            || !self.leases.grant_write_lease(asking, opened, false)
-        {
-            return false;
-        }
-        if is_shared {
-            return true;
-        }
-        // Only now, because no further session is stored while the client has the lease.
-        let writer = store::session::only_writer(&mut *self.kv.begin(), opened.inode).await;
-        if writer.as_ref().is_ok_and(|writer| *writer != Some(client)) {
-            self.leases.take_back(client, opened);
-        }
-        writer == Ok(Some(client))
-    }
-
-    /// Gives a client the write lease of a file of which it has old data, unless other clients
-    /// write the file (protocol DU3).
-    ///
-    /// # Errors
-    /// `Stale` when the file was removed; the error of the store.
-    pub async fn reclaim(
-        &self,
-        caller: &Caller,
-        deadline: Instant,
-        request: &ReclaimRequest,
-    ) -> Result<bool, MetaError> {
-        let opened = Opened {
-            inode: request.inode,
-            session: request.session,
-        };
-        if self.leases.peers().is_some() && !self.leases.has_term(caller.client) {
-            let message =
-                "only the metadata server with which a client has its term gives it write leases";
-            return Err(Status::new(StatusCode::Recalling, message).into());
-        }
-        // The first run checks the rights. The second one finds what others have done before the
-        // lease kept them out.
-        Ok(self.run::<Reclaim>(caller, deadline, request).await?
-            && self
-                .leases
-                .reclaim_write_lease(caller.client, opened, deadline)
-                .await?
-            && self.run::<Reclaim>(caller, deadline, request).await?)
     }
 
     /// To be called before a request of this client is run.
@@ -381,9 +253,6 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
             namespace.leases.take_back(incoming.caller.client, returned);
             Ok(())
         })
-        .on::<Reclaim, _>(async |namespace, request, incoming| {
-            let (caller, deadline) = (&incoming.caller, incoming.deadline);
-            let reclaimed = namespace.reclaim(caller, deadline, &request).await;
-            reclaimed.map_err(Status::from)
-        })
+        // A mount of 0.3.0 sends each entry that has not run as a request of its own.
+        .on::<Batch, _>(async |_, entries, _| Ok(vec![None; entries.len().min(ENTRIES_MAX)]))
 }

@@ -3,8 +3,8 @@
 //! with each other.
 //!
 //! The first request runs at once. Requests that arrive while it runs are queued. When it is done,
-//! one of them runs the whole batch in one transaction. A request runs alone when a change of its
-//! batch fails, or when it has waited for too long.
+//! one of them runs the whole batch in one transaction. A request runs alone when its change or an
+//! earlier one of its batch fails, or when it has waited for too long.
 //!
 //! This is an optimisation only: transactions keep changes correct when several servers make them.
 //! Clients send the changes of one inode to the same server (`client::MetaClient`).
@@ -36,7 +36,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, attempt, first_keys},
+    operation::{Context, Operation, attempt, first_keys},
 };
 
 /// The most changes in one transaction. This keeps it far below the limits of the store.

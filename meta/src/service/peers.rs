@@ -22,8 +22,9 @@ use types::{
 use super::Namespace;
 use crate::{
     error::MetaError,
-    filesets::limits::limiters::{Growth, GrowthPermit},
     leases::shared::{DONE_LIMIT, Peers},
+    limiters::{Growth, GrowthPermit},
+    operation::executor,
     store::server::{leased, process::State},
 };
 
@@ -72,8 +73,7 @@ impl Namespace {
             if has_readers {
                 // Their sessions are stored by a later transaction of the same operation.
                 let _is_done = awaited.done(OPERATION_LIMIT).await.is_some();
-                self.end_closed(&open, self.env.now() + META_ATTEMPT_LIMIT)
-                    .await;
+                executor::end_closed(&*self, &open, self.env.now() + META_ATTEMPT_LIMIT).await;
             }
         });
         let ended = |_| Status::new(StatusCode::Cancelled, "the metadata server ends");

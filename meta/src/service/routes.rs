@@ -5,25 +5,25 @@ use std::sync::Arc;
 use net::Router;
 use types::{
     rpc::meta::{
-        AcceptLoss, AddDataSet, Answer, Batch, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
-        CheckUpload, Close, CloseRequest, ContinueClone, ContinueCount, CorrectCounter, CountUse,
-        Create, CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots,
-        EmptyTrash, EndBackup, FindInnerTree, GetAttr, GetConversion, GetFileset, GetLimits,
-        GetLock, GetOwnLimits, GetQuota, GetWriters, GetXattr, ImportObjects, JournalEntry,
-        KeepFile, LastBackup, Link, ListDataSets, ListFilesets, ListLacking, ListLimits,
-        ListObjects, ListPolicies, ListRemoved, ListSnapshots, ListTrash, ListUploaded,
-        ListUploads, ListXattrs, Lookup, LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup,
-        NoteUpload, NoteUses, Open, ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish,
-        PublishCopy, RaiseLimits, ReadBackup, ReadDir, RecordTransfer, RemoveFileset,
-        RemoveInnerTree, RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve,
-        RestoreSnapshot, RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset,
-        SetLayout, SetQuota, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
+        AcceptLoss, AddDataSet, Answer, BeginBackup, BeginClone, BindUpload, ChangeDataSet,
+        CheckUpload, Close, ContinueClone, ContinueCount, CorrectCounter, CountUse, Create,
+        CreateSnapshot, CreateTree, CreateUnnamed, DescribeObjects, DiffSnapshots, EmptyTrash,
+        EndBackup, FindInnerTree, GetAttr, GetConversion, GetFileset, GetLimits, GetLock,
+        GetOwnLimits, GetQuota, GetWriters, GetXattr, ImportObjects, KeepFile, LastBackup, Link,
+        ListDataSets, ListFilesets, ListLacking, ListLimits, ListObjects, ListPolicies,
+        ListRemoved, ListSnapshots, ListTrash, ListUploaded, ListUploads, ListXattrs, Lookup,
+        LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open,
+        ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish, PublishCopy, RaiseLimits,
+        ReadBackup, ReadDir, Reclaim, RecordTransfer, RemoveFileset, RemoveInnerTree,
+        RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreSnapshot,
+        RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset, SetLayout,
+        SetQuota, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
     },
     status::Status,
 };
 
 use super::{Namespace, call::Typed, capabilities, inspection, leasing, lock_waits, peers};
-use crate::{leases::Opened, ops::Operation, store};
+use crate::{leases::Opened, operation::Operation, store};
 
 /// The routes of all requests.
 pub fn router(namespace: &Arc<Namespace>) -> Router {
@@ -49,6 +49,7 @@ fn file_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .operation::<Create>()
         .operation::<Open>()
         .operation::<Run>()
+        .operation::<Reclaim>()
         .operation::<Mkdir>()
         .operation::<Symlink>()
         .operation::<MakeNode>()
@@ -164,25 +165,6 @@ fn change_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
             };
             namespace.leases.take_back(caller.client, closed);
             Ok(lease.encode::<Close>(&request, &changed))
-        })
-        .on_encoded::<Batch, _>(async |namespace, entries, incoming| {
-            let (caller, deadline) = (&incoming.caller, incoming.deadline);
-            let closed = |entry: &JournalEntry| match *entry {
-                JournalEntry::Close(CloseRequest { inode, session, .. }) => {
-                    Some(Opened { inode, session })
-                }
-                JournalEntry::Report(_) => None,
-            };
-            for Opened { inode, session } in entries.iter().filter_map(closed) {
-                namespace.leases.ends(inode, session);
-            }
-            let lease = namespace.lease(&incoming);
-            let results = namespace.run_batch(caller, deadline, &entries).await?;
-            let done = entries.iter().zip(&results).filter(|(_, it)| it.is_some());
-            for closed in done.filter_map(|(entry, _)| closed(entry)) {
-                namespace.leases.take_back(caller.client, closed);
-            }
-            Ok(lease.encode_all(results))
         })
         .on_encoded::<SetAttr, _>(async |namespace, request, incoming| {
             let (caller, deadline) = (&incoming.caller, incoming.deadline);

@@ -6,11 +6,11 @@ use kv::{ReadMode, Transaction};
 use types::{
     codec,
     id::InodeId,
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeData},
 };
 
 use super::{decode, inode_key};
-use crate::error::MetaError;
+use crate::error::{MetaError, Need};
 
 pub(crate) const PREFIX: [u8; 4] = *b"INOD";
 
@@ -116,6 +116,17 @@ pub fn store(txn: &mut dyn Transaction, inode: &Inode) {
 /// Removes an inode.
 pub fn clear(txn: &mut dyn Transaction, inode: InodeId) {
     txn.clear(&key(inode));
+}
+
+/// Makes the operation run again after an unfinished truncate of the file.
+pub(crate) fn check_not_truncating(inode: &Inode) -> Result<(), MetaError> {
+    match inode.data {
+        InodeData::File {
+            truncating: Some(_),
+            ..
+        } => Err(MetaError::Needs(Need::FinishTruncate(inode.id))),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,12 @@
 //! seconds since 1970, little-endian, 8 bytes.
 
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction, key::successor};
-use types::{codec, data_set::ObjectFile, id::InodeId};
+use types::{
+    codec,
+    data_set::{ObjectFile, SOURCE_ATTRIBUTE, Source, directory_of},
+    id::InodeId,
+    inode::FileKind,
+};
 
 use super::{bad_key, decode, inode_key, server::counters::number, split_inode_key};
 use crate::{error::MetaError, store::table};
@@ -142,6 +147,37 @@ pub async fn last_use(
     let key = keyed(USED, set, url);
     let value = txn.get(&key, ReadMode::Snapshot).await?;
     value.map_or(Ok(0), |value| number(&key, &value))
+}
+
+/// The data set of a file or directory, and its URL.
+pub(crate) async fn locate(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+) -> Result<Option<(InodeId, String)>, MetaError> {
+    let found = super::inode::load(txn, inode, ReadMode::Snapshot).await?;
+    let Some((set, kind)) = found.and_then(|it| Some((it.data_set?, it.kind()))) else {
+        return Ok(None);
+    };
+    let url = match kind {
+        FileKind::Directory => load_url(txn, set, inode).await?,
+        _ => {
+            let source = super::xattr::load(txn, inode, SOURCE_ATTRIBUTE).await?;
+            source.and_then(|source| Some(Source::of_attribute(&source)?.url))
+        }
+    };
+    Ok(url.map(|url| (set, url)))
+}
+
+/// Notes that a file of a data set was read or fetched.
+pub(crate) async fn note_file_use(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    now_ns: u64,
+) -> Result<(), MetaError> {
+    if let Some((set, url)) = locate(txn, inode).await? {
+        note_use(txn, set, directory_of(&url), now_ns / 1_000_000_000);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use meta::ops::Operation;
+use meta::operation::Operation;
 use types::{
     id::InodeId,
     rpc::meta::{At, FilesetChange, Rename, RenameMode, Rmdir, SetFileset},

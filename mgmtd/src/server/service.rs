@@ -22,14 +22,14 @@ use types::{
             AddManager, AddPrincipal, AddStandingInvitation, AddTarget, AnnounceKey, AppendTable,
             ChangeJobs, ChangeSetting, ClaimNode, CreateChains, CreateGroups, EndClientSession,
             EnlistManager, EnlistManagerRequest, EvictClients, ExtendClientSession, FinishUpgrade,
-            FollowRouting, ForceLastServing, GetManagers, GetOverview, GetSpace, GetTop, Heartbeat,
-            HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails, ListEvents,
-            ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply, PlanRebalance,
-            RaiseStoreCount, RecordNamespace, RecordStoredNamespace, RecoverAdmin, RemoveManager,
-            RemovePrincipal, RemoveTarget, RenewKey, ReportUsage, ReportWaits, RotateChain,
-            SendDetails, SendFilesets, SendHeartbeat, SendReport, SetAdmission, SetEncryption,
-            SetGrant, SetPreferred, StartJob, StartList, TakeVersion, WatchPrincipals,
-            WatchRouting,
+            FollowRouting, ForceLastServing, GetLevel, GetManagers, GetOverview, GetSpace, GetTop,
+            Heartbeat, HeartbeatReply, Join, ListClientSessions, ListClients, ListDetails,
+            ListEvents, ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply,
+            PlanRebalance, RaiseStoreCount, RecordNamespace, RecordStoredNamespace, RecoverAdmin,
+            RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, ReportUsage, ReportWaits,
+            RotateChain, SendDetails, SendFilesets, SendHeartbeat, SendReport, SetAdmission,
+            SetEncryption, SetGrant, SetPreferred, StartJob, StartList, TakeVersion,
+            WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -206,6 +206,7 @@ fn report_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
             manager.report_waits(client, owner(&incoming), waits)
         })
         .on::<ListSettings, _>(async |manager, (), _| manager.list_settings())
+        .on::<GetLevel, _>(async |manager, (), _| manager.lead(|_, cluster, _| cluster.level))
 }
 
 fn observer_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {

@@ -477,7 +477,7 @@ impl Sent {
 
 /// Whether a file still has the content of this version.
 fn has_content(inode: &Inode, version: FileVersion) -> bool {
-    // The removal of the last name counts as a write (protocol DU3). A real one changes the
+    // The removal of the last name counts as a write (protocol LE12). A real one changes the
     // modification time.
     let is_same = |now: FileVersion| {
         now == version

@@ -52,8 +52,8 @@ pub fn lost_open_files(seed: u64, mistake: Option<Mistake>) -> Result<[usize; 3]
     let env = || Env::seeded_with(seed, mistake);
     on_servers(3, env, async |world| {
         let (context, text) = (world.context.clone(), |status: Status| status.to_string());
-        let (reader, client) = Mount::connect(&context, 0, false).await?;
-        let removers = (1..=REMOVERS).map(|number| Mount::connect(&context, number, false));
+        let (reader, client) = Mount::connect(&context, 0).await?;
+        let removers = (1..=REMOVERS).map(|number| Mount::connect(&context, number));
         let removers = try_join_all(removers).await?;
         let removers: Vec<Mount> = removers.into_iter().map(|(mount, _)| mount).collect();
         let first = open(&reader, &removers, 0).await.map_err(text)?;
@@ -153,7 +153,7 @@ pub fn old_lengths(mistake: Option<Mistake>) -> Result<usize, String> {
 /// A new mount that has its term with this server.
 async fn mount_at(world: &World, server: usize) -> Result<Mount, String> {
     loop {
-        let (mount, client) = Mount::connect(&world.context, 1, true).await?;
+        let (mount, client) = Mount::connect(&world.context, 1).await?;
         if server_of(world, &client) == Some(server) {
             while mount.files.leases().term().is_none() {
                 let (root, inode) = (Identity::root(), mount.files.top());

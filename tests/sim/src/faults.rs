@@ -199,7 +199,7 @@ impl Faults {
             return Ok(());
         }
         self.count += 1;
-        let is_only = world.scenario.closes_early || world.scenario.load == Load::Servers;
+        let is_only = world.scenario.has_short_faults || world.scenario.load == Load::Servers;
         let on_chains = world.scenario.load == Load::Chains;
         if !world.metadata.is_empty()
             && (is_only || pick(world, 4) < 1 + 2 * usize::from(on_chains))

@@ -152,9 +152,8 @@ impl SimClient {
         context: &Context,
         number: u32,
         placement: Placement,
-        closes_early: bool,
     ) -> Result<Self, String> {
-        let (mount, client) = Mount::connect(context, number, closes_early).await?;
+        let (mount, client) = Mount::connect(context, number).await?;
         let buffers = client.endpoint.buffers().clone();
         Ok(Self {
             mount: Some(mount),

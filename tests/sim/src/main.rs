@@ -59,7 +59,6 @@ fn all_mistakes() -> impl Iterator<Item = Mistake> {
         .chain(sim::FILE_MISTAKES)
         .chain(sim::PAUSE_MISTAKES)
         .chain(sim::MARK_MISTAKES)
-        .chain(sim::LENDING_MISTAKES)
         .chain(sim::CHAIN_MISTAKES)
         .chain(sim::LAYER_MISTAKES)
         .chain(sim::CODE_MISTAKES)

@@ -1,16 +1,19 @@
-//! Clients that close files under write leases and then pause, or lose their storage nodes
-//! (protocol DU1 to DU3).
+//! Clients that write or close files and then pause, or lose their storage nodes (protocol CL11 and
+//! LE12).
 //!
-//! A host that pauses for long may lose what it has not synced, so these histories need not be
+//! A host that pauses for long may lose what it has not closed, so these histories need not be
 //! linearizable. `checks::synced_writes` has the rules for them. The fault begins in the few
 //! milliseconds in which the data is unsent, which random faults would rarely hit.
 
 use std::time::Duration;
 
 use common::env::{Env, Instant};
-use files::Access;
+use files::{Access, HandleId};
 use net::Gone;
-use types::status::{Status, StatusCode};
+use types::{
+    lease::{SILENCE_LIMIT, TERM},
+    status::{Status, StatusCode},
+};
 
 use crate::{
     checks::synced_writes::{self, Event, Kind},
@@ -24,9 +27,6 @@ use crate::{
 const ROUNDS: u64 = 3;
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// After a shorter one, the client has its leases in any case, also if the metadata server was away
-/// at its end.
-const HARMLESS: Duration = Duration::from_secs(15);
 /// The longest time until a metadata server is started again. Another one takes over in less.
 const RESTART_MAX: Duration = Duration::from_secs(5);
 
@@ -58,23 +58,30 @@ pub(crate) async fn run(world: &mut World) -> Result<(), String> {
         let (first, file) = (pick(&env, mounts.len()), format!("paused-{round}"));
         let (writer, other) = (&mounts[first], &mounts[(first + 1) % mounts.len()]);
         let away = [Away::Writer, Away::Writer, Away::Storage, Away::Both][pick(&env, 4)];
-        // Half of the pauses end at about the time at which the lease does.
+        // Half of the pauses end at about the time at which old data begins to be checked.
         let length = PAUSE_MAX - up_to(&env, PAUSE_MAX / [1, 3][pick(&env, 2)]);
         let log = &world.context.log;
         log.add(format_args!("{file}: {away:?} for {length:?}"));
-        let closed = writer.put(&file, Kind::Closed, 1, Duration::ZERO).await?;
+        // After a shorter pause, buffered data is sent unchecked, so it races with later writes.
+        let may_be_open = away == Away::Writer && length > SILENCE_LIMIT + TERM;
+        let kind = if may_be_open && pick(&env, 2) == 0 {
+            Kind::Buffered
+        } else {
+            Kind::Closed
+        };
+        let (first, open) = writer.put(&file, kind, 1, Duration::ZERO).await?;
         env.sleep(up_to(&env, Duration::from_millis(8))).await;
-        let uses = other.use_file(&file, length);
+        let uses = other.use_file(&file, if open.is_some() { length / 2 } else { length });
         let (faults, used) = tokio::join!(interrupt(world, writer, away, length), uses);
         let mut events = used?;
         faults?;
-        events.push(closed);
+        events.push(first);
         writer.settle(&file).await?;
+        open.inspect(|handle| writer.files.close(*handle));
         for mount in &mounts {
             events.push(mount.get(&file).await?);
         }
-        let keeps_lease = away == Away::Storage || length < HARMLESS;
-        let broken = synced_writes::check(&events, keeps_lease).into_iter();
+        let broken = synced_writes::check(&events).into_iter();
         let context = &world.context;
         context.violated(broken.map(|broken| format!("{file}: {broken}")));
         world.wait_until_recovered().await?;
@@ -137,32 +144,35 @@ impl Mount {
             // is later.
             env.sleep(Duration::from_millis(1)).await;
         }
-        let idle = up_to(env, PAUSE_MAX / 3) * u32::from(pick(env, 2) == 0);
-        events.push(self.put(file, Kind::Synced, 2, idle).await?);
+        let idle = up_to(env, length / 3) * u32::from(pick(env, 2) == 0);
+        events.push(self.put(file, Kind::Synced, 2, idle).await?.0);
         Ok(events)
     }
 
-    /// Opens a file, waits for the time `idle`, writes a value, and closes the file.
+    /// Opens a file, waits for the time `idle`, and writes a value. Returns the handle if the file
+    /// stays open.
     async fn put(
         &self,
         file: &str,
         kind: Kind,
         value: u64,
         idle: Duration,
-    ) -> Result<Event, String> {
+    ) -> Result<(Event, Option<HandleId>), String> {
         let (files, env) = (&self.files, self.files.env());
         let written = async {
             let (handle, _) = self.create(file.as_bytes(), Access::Write).await?;
             env.sleep(idle).await;
             let (begun, data) = (env.now(), files.buffers().copy_from(&cell_bytes(value)));
             files.write_behind(handle, 0, data, false).await?;
-            if kind == Kind::Synced {
-                files.sync(handle).await?;
+            match kind {
+                Kind::Buffered => return Ok((begun, Some(handle))),
+                Kind::Synced => files.sync(handle).await?,
+                Kind::Closed | Kind::Read => {}
             }
-            self.close(handle).await.map(|()| begun)
+            self.close(handle).await.map(|()| (begun, None))
         };
-        let begun = written.await.map_err(|it| self.failed(file, &it))?;
-        Ok(self.event(kind, value, begun))
+        let (begun, open) = written.await.map_err(|it| self.failed(file, &it))?;
+        Ok((self.event(kind, value, begun), open))
     }
 
     async fn get(&self, file: &str) -> Result<Event, String> {

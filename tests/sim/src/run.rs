@@ -57,7 +57,7 @@ pub const MISTAKES: [Mistake; 12] = [
 /// The mistakes that runs with files must find.
 pub const FILE_MISTAKES: [Mistake; 7] = [
     Mistake::KeepName,
-    Mistake::SkipRecall,
+    Mistake::CloseEarly,
     Mistake::ReturnEarly,
     Mistake::UnlockEarly,
     Mistake::SyncLater,
@@ -66,7 +66,7 @@ pub const FILE_MISTAKES: [Mistake; 7] = [
 ];
 
 /// The mistakes that show when writers pause with unsent data.
-pub const PAUSE_MISTAKES: [Mistake; 2] = [Mistake::EndLeaseEarly, Mistake::SendOldData];
+pub const PAUSE_MISTAKES: [Mistake; 2] = [Mistake::CloseEarly, Mistake::SendOldData];
 
 /// The mistakes with the marks of several servers on FoundationDB. The model in
 /// `tests/suites/model` has most of them too.
@@ -88,22 +88,12 @@ pub const MARK_MISTAKES: [Mistake; 15] = [
     Mistake::KeepOvertakenReply,
 ];
 
-/// The mistakes with write leases of several servers on FoundationDB (MS9).
-pub const LENDING_MISTAKES: [Mistake; 6] = [
-    Mistake::LendDespiteMarks,
-    Mistake::LendWithoutConflict,
-    Mistake::LendAfterRecall,
-    Mistake::SkipSecondRead,
-    Mistake::ForgetMovedLeases,
-    Mistake::EndLeaseOfRetired,
-];
-
 /// The mistakes of a metadata server whose namespace is on the chains.
 pub const CHAIN_MISTAKES: [Mistake; 1] = [Mistake::AppendAnywhere];
 
 /// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has
 /// those that need only metadata servers.
-pub const LAYER_MISTAKES: [Mistake; 15] = [
+pub const LAYER_MISTAKES: [Mistake; 14] = [
     Mistake::FreezeWithoutSeal,
     Mistake::WriteSealed,
     Mistake::SealWithoutWaiting,
@@ -117,7 +107,6 @@ pub const LAYER_MISTAKES: [Mistake; 15] = [
     Mistake::SealBelowLength,
     Mistake::NoLateSeal,
     Mistake::SealBeforeTags,
-    Mistake::FreezeWithoutRecall,
     Mistake::BufferWithoutTop,
 ];
 
@@ -297,7 +286,7 @@ async fn live(world: &mut World, faults: &mut Faults) -> Result<(), String> {
             placement: world.clients[0].placement,
             lane,
             other_clients: world.scenario.clients,
-            closes_early: world.scenario.closes_early,
+            has_short_faults: world.scenario.has_short_faults,
         };
         clients.push((world.context.env).spawn("sim-races", races.run()));
     }

@@ -160,7 +160,7 @@ pub(crate) fn on_chains<T>(
 /// What has failed.
 pub fn rounds() -> Result<Vec<(String, u32)>, String> {
     on_servers(2, slow_clock, async |world| {
-        let (mount, client) = Mount::connect(&world.context, 1, true).await?;
+        let (mount, client) = Mount::connect(&world.context, 1).await?;
         let database = world.metadata[0]
             .database
             .clone()
@@ -237,8 +237,7 @@ async fn load(world: &mut World, trial: Trial) -> Result<Measured, String> {
     let (context, root) = (world.context.clone(), Identity::root());
     let env = &context.env;
     let mounts =
-        try_join_all((1..=trial.clients).map(|number| Mount::connect(&context, number, true)))
-            .await?;
+        try_join_all((1..=trial.clients).map(|number| Mount::connect(&context, number))).await?;
     let directories = mounts
         .iter()
         .take(if trial.share_directory { 1 } else { usize::MAX })

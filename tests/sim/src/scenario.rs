@@ -17,7 +17,7 @@ pub enum Load {
     /// Files in a small protected cluster, and only for as long as one attack with a stolen key
     /// takes. These runs are short.
     Access,
-    /// Files in a small cluster, whose writers pause for up to 30 s with write leases and unsent
+    /// Files in a small cluster, whose writers pause for up to 30 s after a close, or with unsent
     /// data.
     Pauses,
     /// Files, also in `races`, and three metadata servers on FoundationDB that hang, die and are
@@ -94,9 +94,8 @@ pub struct Scenario {
     pub load: Load,
     /// Metadata servers, if clients use files. Several of them share a FoundationDB.
     pub metadata_servers: u32,
-    /// `close` may return before other clients see the data. This is only right while no client and
-    /// no chain is away for long (protocol LE10), so there are only short faults then.
-    pub closes_early: bool,
+    /// There are only short faults, and clients pause in the races.
+    pub has_short_faults: bool,
     /// All processes have keys. Clients of files have grants, and there is an attacker.
     pub protected: bool,
     /// Whether an operator takes part.
@@ -149,7 +148,7 @@ impl Scenario {
             },
             load,
             metadata_servers: 1,
-            closes_early: false,
+            has_short_faults: false,
             protected: env.random_below(2) == 0,
             operator: Operator::Absent,
             changes_replicas: false,
@@ -200,7 +199,8 @@ impl Scenario {
         }
         if self.load == Load::Chains {
             (self.protected, self.operator, self.metadata_servers) = (false, Operator::Absent, 2);
-            (self.managers, self.replicas, self.closes_early) = (1, self.replicas.min(2), false);
+            (self.managers, self.replicas, self.has_short_faults) =
+                (1, self.replicas.min(2), false);
             (self.storage, self.chains, self.clients, self.chunks) =
                 (self.replicas, self.chains.min(2), 2, 3);
             self.trouble /= 3;
@@ -217,7 +217,7 @@ impl Scenario {
             self.trouble /= 3;
         }
         if self.load == Load::Pauses {
-            (self.clients, self.managers, self.closes_early) = (2, 1, true);
+            (self.clients, self.managers, self.has_short_faults) = (2, 1, true);
         }
         self
     }
@@ -237,7 +237,7 @@ impl Scenario {
         );
         (self.replicas, self.changes_replicas) = (self.replicas.min(3), false);
         // Only with an operator, members are rebuilt within seconds.
-        if !self.closes_early && !self.has_operator() {
+        if !self.has_short_faults && !self.has_operator() {
             self.operator = Operator::DuringFaults;
         }
         self
@@ -258,7 +258,7 @@ impl Scenario {
     }
 
     fn with_operator(mut self, env: &Env) -> Self {
-        if self.closes_early || env.random_below(2) != 0 {
+        if self.has_short_faults || env.random_below(2) != 0 {
             return self;
         }
         self.operator = Operator::DuringFaults;
@@ -313,10 +313,10 @@ impl Scenario {
 
     fn with_files(mut self, env: &Env) -> Self {
         if self.load.has_files() {
-            self.closes_early = env.random_below(2) == 0;
+            self.has_short_faults = env.random_below(2) == 0;
             self.metadata_servers = if env.random_below(3) == 0 { 3 } else { 1 };
             self.disk_bytes = 1 << 40;
-            if self.closes_early {
+            if self.has_short_faults {
                 self.links.lost = 0;
                 self.links.again_max = self.links.again_max.min(Duration::from_millis(200));
             }

@@ -124,9 +124,7 @@ impl World {
             let client = match world.scenario.load {
                 Load::Chunks => SimClient::simulated(&world.context, number, placement),
                 _ => {
-                    let closes_early = world.scenario.closes_early;
-                    let mounted =
-                        SimClient::mounted(&world.context, number, placement, closes_early);
+                    let mounted = SimClient::mounted(&world.context, number, placement);
                     mounted.await?
                 }
             };

@@ -78,23 +78,14 @@ fn every_planted_mistake_with_marks_is_found() {
     find(sim::MARK_MISTAKES, Load::Servers, 2000);
 }
 
+/// Checks protocol CL11.
 #[test]
-#[ignore = "the suite `simulation` runs it"]
-fn every_planted_mistake_with_write_leases_of_other_servers_is_found() {
-    // Only about one of 1,000 seeds shows this one, so its race is also run on purpose.
-    let rare = Mistake::LendAfterRecall;
+fn a_mount_of_another_server_sees_the_length_of_a_closed_file() {
     assert_eq!(sim::directed::old_lengths(None), Ok(0));
-    assert_ne!(sim::directed::old_lengths(Some(rare)).unwrap(), 0);
-    let others = sim::LENDING_MISTAKES.into_iter().filter(|it| *it != rare);
-    find(others, Load::Servers, 1000);
-}
-
-/// Protocol MS9. The reader had an old write lease at the server to which the writer moved, and
-/// read the file without waiting for its data.
-#[test]
-fn seed_17102_reads_what_a_writer_that_has_moved_has_closed() {
-    let violations = sim::run(17102, Load::Servers).violations;
-    assert!(violations.is_empty(), "{violations:#?}");
+    assert_ne!(
+        sim::directed::old_lengths(Some(Mistake::CloseEarly)).unwrap(),
+        0
+    );
 }
 
 /// Checks protocol LE5.

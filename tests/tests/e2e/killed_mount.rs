@@ -1,5 +1,6 @@
-//! The process of a mount is killed while programs write through it. What was synced or renamed
-//! must be complete afterwards. The rest of each file may contain only what was written there.
+//! The process of a mount is killed while programs write through it. What was synced, closed or
+//! renamed must be complete afterwards. The rest of each file may contain only what was written
+//! there.
 
 use std::{
     fs::{self, File},
@@ -121,6 +122,7 @@ fn append(
         } else if next == 2 {
             drop(file);
             killer.returned(Ok(()))?;
+            history.synced();
             killer.count();
             file = killer.returned(options.open(&path))?;
         }
@@ -170,13 +172,9 @@ fn write_small_files(
             history.writes(history.length(), bytes.clone());
             killer.returned(file.write_all(&bytes))?;
         }
-        // A close alone does not wait for the storage nodes (protocol LE10).
-        if rng.random() {
-            killer.returned(file.sync_all())?;
-            history.synced();
-        }
         drop(file);
         killer.returned(Ok(()))?;
+        history.synced();
         killer.count();
     }
     Ok(())

@@ -14,7 +14,6 @@ use std::{
 use common::testing::by_effort;
 use rustix::{fs::RenameFlags, process::Signal};
 use tests::{cluster::Cluster, process, run, second_mount::SecondMount, wait};
-use types::lease::SILENCE_LIMIT;
 
 /// A change waits for a client that does not answer until its term of 2 s is over.
 const TERM_MAX: Duration = Duration::from_secs(8);
@@ -226,7 +225,7 @@ fn a_refused_lock_is_not_held_after_the_process_of_the_mount_has_died_in_the_req
 }
 
 #[test]
-fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
+fn another_host_has_the_files_of_a_dead_one_when_its_term_has_ended() {
     let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let second = SecondMount::new(&cluster);
     let path = cluster.mount().join("file");
@@ -250,7 +249,7 @@ fn another_host_has_the_files_of_a_dead_one_when_its_write_leases_have_ended() {
         "the files of a dead host were free after {:.1} s",
         waited.as_secs_f64()
     ));
-    assert!(waited < SILENCE_LIMIT + Duration::from_secs(4));
+    assert!(waited < TERM_MAX);
     assert_eq!(fs::read(&path).expect("it can be read"), b"new");
     let (own, wanted) = (fs::File::open(&path), rustix::process::FlockType::ReadLock);
     rustix::process::fcntl_getlk(own.expect("it exists"), &wanted.into())

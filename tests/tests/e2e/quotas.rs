@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use rustix::{fs::FallocateFlags, process::Signal};
-use tests::{cluster::Cluster, process, second_mount::SecondMount, wait};
+use rustix::fs::FallocateFlags;
+use tests::{cluster::Cluster, second_mount::SecondMount, wait};
 
 use super::limits::{fileset, first};
 
@@ -18,10 +18,7 @@ const MIB: u64 = 1 << 20;
 
 /// A cluster with the empty directory `/team`.
 fn with_team() -> (Cluster, PathBuf) {
-    add_team(Cluster::up(&["--storage", "1", "--replicas", "1"]))
-}
-
-fn add_team(cluster: Cluster) -> (Cluster, PathBuf) {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
     let team = cluster.mount().join("team");
     fs::create_dir(&team).expect("a directory can be made");
     (cluster, team)
@@ -143,27 +140,19 @@ fn open_files_give_back_their_spare_bytes_before_another_mount_gets_edquot() {
 
 #[test]
 fn a_removed_file_that_was_closed_does_not_count() {
-    let (cluster, team) = add_team(Cluster::with_local_namespace(&["--storage", "1"]));
+    let (cluster, team) = with_team();
     set_quota(&cluster);
-    // Its close ends in the background when the chains have the data, which takes as long as the
-    // storage node is stopped.
-    let mut next = File::create(team.join("next")).expect("a file fits");
-    let mut old = File::create(team.join("old")).expect("a file fits");
-    old.write_all(&vec![7; 6 << 20]).expect("6 MiB fit");
-    old.sync_all().expect("a file can be synced");
-    let node = cluster.pid("storage-1");
-    process::signal(node, Signal::STOP);
-    old.write_all(b"more").expect("it fits");
-    drop(old);
-    fs::remove_file(team.join("old")).expect("a file can be removed");
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            wait::pause(Duration::from_millis(500));
-            process::signal(node, Signal::CONT);
-        });
-        next.write_all(&vec![7; 6 << 20])
+    let data = vec![7; 6 << 20];
+    // The session of a closed file ends in the background, sometimes after its removal.
+    for _ in 0..10 {
+        let mut next = File::create(team.join("next")).expect("a file fits");
+        fs::write(team.join("old"), &data).expect("6 MiB fit");
+        fs::remove_file(team.join("old")).expect("a file can be removed");
+        next.write_all(&data)
             .expect("the removed file does not count");
-    });
+        drop(next);
+        fs::remove_file(team.join("next")).expect("a file can be removed");
+    }
 }
 
 /// Checks protocol DU14.

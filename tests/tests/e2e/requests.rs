@@ -120,14 +120,10 @@ impl TestDirectory<'_> {
         }
         match operation {
             "open, read, close" => {
-                // The mount keeps what it has written for one read (protocol BA8).
-                metrics::calls_when_quiet(self.admin_address);
-                read()?;
                 fadvise(File::open(&path)?, 0, None, Advice::DontNeed)?;
                 self.count(read)
             }
-            "open, read, close; just written" => self.count(read),
-            "open, read, close; just written, then changed" => {
+            "open, read, close; after a change" => {
                 metrics::calls_when_quiet(self.admin_address);
                 File::options()
                     .write(true)

@@ -70,7 +70,7 @@ impl Program {
         Ok(bytes)
     }
 
-    fn write(&self, file: &ring::File, offset: u64, bytes: &[u8]) -> i64 {
+    pub(super) fn write(&self, file: &ring::File, offset: u64, bytes: &[u8]) -> i64 {
         self.memory.write(0, bytes).expect("it fits");
         perform(&self.writes, &self.memory, 0, file, offset, bytes.len())
     }

@@ -1,4 +1,4 @@
-//! Budgets of requests for many small files (protocol UN1 to UN3 and JN1), and what becomes of
+//! Budgets of requests for many small files (protocol UN1 to UN3 and CL14), and what becomes of
 //! attributes that a mount defers.
 
 use std::{
@@ -12,10 +12,11 @@ use std::{
 
 use rustix::{io::Errno, process::Signal};
 use tests::{cluster::Cluster, metrics, process, run, second_mount::SecondMount, wait};
+use types::lease::CUT_OFF;
 
-/// How many requests with these methods the metadata server has answered.
-fn served(cluster: &Cluster, methods: &[&str]) -> f64 {
-    let page = metrics::page(&cluster.service("meta-1").admin_address);
+/// How many requests with these methods the metadata server with this admin address has answered.
+fn served(meta: &str, methods: &[&str]) -> f64 {
+    let page = metrics::page(meta);
     let count = |line: &str| {
         let (method, count) = line
             .strip_prefix("net_request_seconds_count{method=\"meta.")?
@@ -28,9 +29,10 @@ fn served(cluster: &Cluster, methods: &[&str]) -> f64 {
 }
 
 #[test]
-fn tar_waits_for_little_more_than_one_change_for_each_file() {
+fn tar_waits_for_little_more_than_two_changes_for_each_file() {
     const FILES: u32 = 500;
     let cluster = Cluster::up(&["--storage", "1"]);
+    let meta = cluster.service("meta-1").admin_address;
     let (source, archive) = (cluster.local("source"), cluster.local("files.tar"));
     for number in 0..FILES {
         let path = source.join(format!("{}/{number}", number / 100));
@@ -53,9 +55,11 @@ fn tar_waits_for_little_more_than_one_change_for_each_file() {
         )
     };
     tar("cf", &source);
+    // `dev up` has written a file too.
+    let earlier = served(&meta, &["create"]);
     tar("xf", &cluster.mount());
     let changes = served(
-        &cluster,
+        &meta,
         &[
             "create",
             "mkdir",
@@ -66,12 +70,12 @@ fn tar_waits_for_little_more_than_one_change_for_each_file() {
             "set_xattr",
         ],
     ) / f64::from(FILES);
-    let closes = served(&cluster, &["close"]) / f64::from(FILES);
+    let closes = served(&meta, &["close"]) / f64::from(FILES);
     run::note(&format!(
         "{changes:.2} changes for each file, of which {closes:.2} are closes in the background"
     ));
     assert!(
-        (1.0..=1.2).contains(&(changes - closes)),
+        (2.0..=2.3).contains(&(changes - closes)) && closes <= (f64::from(FILES) + earlier) / f64::from(FILES),
         "{changes}, {closes}"
     );
     tar("df", SecondMount::new(&cluster).path());
@@ -113,14 +117,16 @@ fn fill(mut file: &File, mode: u32) {
 #[test]
 fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount() {
     let cluster = Cluster::up(&["--storage", "1"]);
+    // No program may start later: it would close its copy of a file, which commits the edits.
+    let meta = cluster.service("meta-1").admin_address;
     let (own, other) = (SecondMount::new(&cluster), cluster.mount());
     let shown = |path: &Path| {
         fs::metadata(path)
             .map(|it| (it.mode() & 0o7777, it.uid(), it.gid(), it.mtime(), it.len()))
             .expect("it exists")
     };
-    for event in ["recall", "rename", "link", "fsync", "kill", "write"] {
-        let (path, before) = (own.path().join(event), served(&cluster, &["set_attr"]));
+    for event in ["delay", "close", "rename", "link", "fsync", "kill", "write"] {
+        let (path, before) = (own.path().join(event), served(&meta, &["set_attr"]));
         let mut file = File::options()
             .write(true)
             .create_new(true)
@@ -129,7 +135,7 @@ fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount(
             .expect("it can be made");
         fill(&file, 0o644);
         assert_eq!(
-            (shown(&path), served(&cluster, &["set_attr"])),
+            (shown(&path), served(&meta, &["set_attr"])),
             ((0o644, 7, 8, 1000, 7), before),
             "{event}"
         );
@@ -137,6 +143,7 @@ fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount(
             "rename" => fs::rename(&path, own.path().join("moved"))
                 .and_then(|()| fs::rename(own.path().join("moved"), &path)),
             "link" => fs::hard_link(&path, own.path().join("linked")),
+            "close" => file.try_clone().map(drop),
             "fsync" => file.sync_all(),
             "write" => file.write_all(b"!"),
             "kill" => {
@@ -146,17 +153,21 @@ fn deferred_attributes_are_seen_everywhere_and_survive_the_process_of_the_mount(
             _ => Ok(()),
         };
         done.expect(event);
-        let found = shown(&other.join(event));
-        assert_eq!(
-            (found.0, found.1, found.2, found.3 == 1000),
-            (0o644, 7, 8, event != "write"),
-            "{event}"
-        );
-        assert_eq!(shown(&path), found, "{event}");
+        // Other hosts see the last report, which the other events wait for.
+        let is_later = ["delay", "kill", "write"].contains(&event);
+        let limit = Duration::from_secs(if is_later { 30 } else { 0 });
+        let is_written = event == "write";
+        let expected = (0o644, 7, 8, !is_written, 7 + u64::from(is_written));
+        wait::until(event, limit, || {
+            let (here, found) = (shown(&path), shown(&other.join(event)));
+            let seen = (found.0, found.1, found.2, found.3 == 1000, found.4);
+            let is_right = seen == expected && here == found;
+            is_right.then_some(()).ok_or(format!("{here:?}, {found:?}"))
+        });
         // This takes a right from others.
         file.set_permissions(Permissions::from_mode(0o600))
             .expect("the mode can be set");
-        assert!(served(&cluster, &["set_attr"]) > before, "{event}");
+        assert!(served(&meta, &["set_attr"]) > before, "{event}");
     }
 }
 
@@ -174,12 +185,15 @@ fn deferred_attributes_of_a_suspended_mount_undo_no_later_change_and_their_loss_
             .open(own.path().join(name).join("file"))
             .expect("it can be made")
     });
+    let serving = own.serving_pid();
     for file in &files {
         file.set_permissions(Permissions::from_mode(0o644))
             .expect("the mode can be set");
     }
     let paths = names.map(|name| cluster.mount().join(name).join("file"));
-    process::signal(own.serving_pid(), Signal::STOP);
+    process::signal(serving, Signal::STOP);
+    // After that, the edits are too old to be sent again.
+    wait::pause(CUT_OFF);
     let changed = fs::set_permissions(&paths[0], Permissions::from_mode(0o600))
         .and_then(|()| {
             File::options()
@@ -189,8 +203,8 @@ fn deferred_attributes_of_a_suspended_mount_undo_no_later_change_and_their_loss_
         })
         .and_then(|()| fs::set_permissions(&paths[2], Permissions::from_mode(0o400)));
     let changed = changed.and_then(|()| File::open(&paths[1])?.sync_all());
-    process::signal(own.serving_pid(), Signal::CONT);
-    changed.expect("they wait for the end of the write lease");
+    process::signal(serving, Signal::CONT);
+    changed.expect("the other host can change them");
 
     let [changed, written, closed, untouched] = files;
     for file in [changed, written] {
@@ -212,11 +226,12 @@ fn deferred_attributes_of_a_suspended_mount_undo_no_later_change_and_their_loss_
 #[test]
 fn sixteen_mounts_that_create_files_hardly_disturb_each_other() {
     let cluster = Cluster::up(&["--storage", "1"]);
+    let meta = cluster.service("meta-1").admin_address;
     let mounts: Vec<_> = (0..16)
         .map(|number| SecondMount::named(&cluster, &format!("mount-{number}")))
         .collect();
     for (is_shared, limit) in [(false, 0.1), (true, 0.5)] {
-        let before = [served(&cluster, &["follow"]), served(&cluster, &["create"])];
+        let before = [served(&meta, &["follow"]), served(&meta, &["create"])];
         let end = wait::now() + Duration::from_secs(10);
         thread::scope(|scope| {
             for (host, mount) in mounts.iter().enumerate() {
@@ -236,8 +251,8 @@ fn sixteen_mounts_that_create_files_hardly_disturb_each_other() {
                 });
             }
         });
-        let creates = served(&cluster, &["create"]) - before[1];
-        let follows = (served(&cluster, &["follow"]) - before[0]) / creates;
+        let creates = served(&meta, &["create"]) - before[1];
+        let follows = (served(&meta, &["follow"]) - before[0]) / creates;
         run::note(&format!(
             "one directory: {is_shared}; {creates} creates, {follows:.3} Follow for each"
         ));

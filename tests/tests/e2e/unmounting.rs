@@ -1,5 +1,5 @@
 //! What the end of a mount, and the options of a mount, promise about data that programs have
-//! written (protocol B1, DU11, DU12).
+//! written (protocol B1, DU11, DU12, CL15).
 
 use std::{
     fs::{self, File},
@@ -18,7 +18,9 @@ use rustix::{
     fs::OFlags,
     process::{Pid, Signal, kill_process_group},
 };
-use tests::{binary, cluster::Cluster, process, run, second_mount::SecondMount, wait};
+use tests::{
+    binary, cluster::Cluster, process, run, second_mount::SecondMount, wait, writer::Writer,
+};
 
 use super::grants::{admin, is_root};
 
@@ -45,11 +47,19 @@ fn during_a_pause(cluster: &Cluster, work: impl FnOnce()) {
     });
 }
 
-/// Writes a first file. After that, the mount knows that there is space, and a close does not wait.
+/// Writes a first file. After that, the mount knows that there is space, and buffers writes.
 fn warm_up(dir: &Path) {
     let mut file = File::create(dir.join("first")).expect("a file can be made");
     file.write_all(b"first").expect("it can be written");
     file.sync_all().expect("it can be synced");
+}
+
+/// Leaves the data of a file in the mount while the storage node is away: the writer is killed, so
+/// its close does not wait.
+fn leave_unsent(path: &Path) {
+    let mut writer = Writer::open(path);
+    writer.write(&content());
+    writer.kill();
 }
 
 /// Kills what is left of a mount.
@@ -76,7 +86,7 @@ fn a_machine_can_be_switched_off_after_it_has_unmounted() {
         let holder = mount.holder_pid();
         warm_up(mount.path());
         during_a_pause(&cluster, || {
-            fs::write(mount.path().join(name), content()).expect("the file can be written");
+            leave_unsent(&mount.path().join(name));
             run::run(command.arg(mount.path())).expect_ok(name);
             switch_off(holder);
         });
@@ -122,7 +132,7 @@ fn the_serving_process_writes_its_data_and_mappings_if_its_holder_is_killed() {
     said.expect("it has filled the file");
     warm_up(mount.path());
     during_a_pause(&cluster, || {
-        fs::write(mount.path().join("result"), content()).expect("the file can be written");
+        leave_unsent(&mount.path().join("result"));
         process::signal(holder, Signal::KILL);
     });
     until_ended(serving);
@@ -168,7 +178,7 @@ fn a_mount_whose_terminal_is_closed_writes_its_data() {
         let (mut holder, dir) = in_foreground(&cluster, wrapper, wrapper);
         let send = |signal| kill_process_group(Pid::from_child(&holder), signal);
         during_a_pause(&cluster, || {
-            fs::write(dir.join(wrapper), content()).expect("the file can be written");
+            leave_unsent(&dir.join(wrapper));
             send(Signal::HUP).expect("our own processes can be signalled");
         });
         if wrapper == "nohup" {
@@ -187,7 +197,7 @@ fn a_mount_whose_serving_process_dies_while_it_ends_fails() {
     let serving = process::child_of(holder.id()).expect("a process serves");
     let storage = cluster.pid("storage-1");
     process::signal(storage, Signal::STOP);
-    fs::write(dir.join("result"), content()).expect("the file can be written");
+    leave_unsent(&dir.join("result"));
     process::signal(holder.id(), Signal::TERM);
     wait::until("the mount to be released", LIMIT, || {
         let is_released = !dir.join("first").exists();
@@ -217,7 +227,7 @@ fn umount_writes_the_data_and_does_not_wait_for_a_bind_mount() {
     run::ok("mount", [Path::new("--bind"), mount.path(), &bound]);
     warm_up(mount.path());
     during_a_pause(&cluster, || {
-        fs::write(mount.path().join("result"), content()).expect("the file can be written");
+        leave_unsent(&mount.path().join("result"));
         run::penstock([Path::new("umount"), mount.path()]).expect_ok("umount");
         assert!(bound.join("result").exists());
         switch_off(holder);
@@ -299,7 +309,7 @@ fn a_mount_that_still_has_data_stays_mounted() {
 /// The options of a mount, the flags of open(2), and whether the promise is about the close.
 /// Otherwise it is about the write.
 const PROMISES: [(&str, OFlags, bool); 8] = [
-    ("sync_on_close", OFlags::empty(), true),
+    ("", OFlags::empty(), true),
     ("cache=0", OFlags::empty(), true),
     ("sync", OFlags::empty(), false),
     ("sync", OFlags::APPEND, false),
@@ -335,12 +345,7 @@ fn what_options_and_flags_promise_survives_a_kill_of_both_processes() {
             }
         });
     });
-    // At the same time, because each reader may have to wait until the write lease of a dead host
-    // ends.
-    thread::scope(|scope| {
-        for index in 0..PROMISES.len() {
-            let path = cluster.mount().join(format!("{index}/result"));
-            scope.spawn(move || expect_whole(&path));
-        }
-    });
+    for index in 0..PROMISES.len() {
+        expect_whole(&cluster.mount().join(format!("{index}/result")));
+    }
 }

@@ -199,12 +199,11 @@ fn modules_import_each_other_in_one_direction() {
     let mut offences = Vec::new();
     for (name, modules) in crates() {
         for (parent, mut uses) in uses(&modules) {
-            // Filesets have a part in each layer above the store. Their modules are still compared
-            // with each other.
+            // The workers of filesets run their transactions through the service.
             if name == "meta" && parent.is_empty() {
-                for user in ["error", "ops", "service"] {
-                    uses.entry(user.to_owned()).or_default().remove("filesets");
-                }
+                uses.entry("filesets".to_owned())
+                    .or_default()
+                    .remove("service");
             }
             for circle in circles(&uses) {
                 let circle: Vec<String> = circle.into_iter().collect();

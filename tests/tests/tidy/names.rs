@@ -197,7 +197,7 @@ fn such_functions_are_found() {
     assert_eq!(Vec::from_iter(found), [[false, false], [true, true]]);
 }
 
-/// See `meta/src/ops/naming.rs` and `resizing.rs`.
+/// See `meta/src/filesets/naming.rs` and `resizing.rs`.
 #[test]
 fn one_function_gives_a_name_and_one_stores_a_length() {
     // The others remove names of closed directories, or add names that count for nothing yet and
@@ -207,17 +207,17 @@ fn one_function_gives_a_name_and_one_stores_a_length() {
             "dentry::set(",
             &[
                 "filesets/fill.rs",
-                "ops/naming.rs",
+                "filesets/naming.rs",
                 "ops/trees/remove_small_tree.rs",
                 "ops/trees/remove_tree.rs",
             ],
         ),
         (
             "dentry::store_unsaved(",
-            &["ops/naming.rs", "filesets/snapshots.rs"],
+            &["filesets/naming.rs", "filesets/snapshots.rs"],
         ),
-        ("counting::enter(", &["ops/naming.rs"]),
-        ("counting::moved(", &["ops/naming.rs"]),
+        ("counting::enter(", &["filesets/naming.rs"]),
+        ("counting::moved(", &["filesets/naming.rs"]),
         ("length::judge(", &["ops/resizing.rs"]),
         ("counting::resized(", &["ops/resizing.rs"]),
     ];

@@ -1,4 +1,4 @@
-//! The changes of a file's attributes that wait in the journal (protocol JN2). Pure.
+//! The changes of a file's attributes that wait for its next report (protocol CL14). Pure.
 
 use serde::{Deserialize, Serialize};
 use types::{
@@ -24,10 +24,27 @@ impl Edits {
         }
     }
 
-    pub(crate) fn sets_owner(&self) -> bool {
+    /// How many of them these attributes contain. Each edit sets the version to its time, and other
+    /// changes only count it up, so a later change hides none.
+    pub(crate) fn made_in(&self, file: &Inode) -> usize {
         self.list
-            .iter()
-            .any(|it| matches!(&it.change, EditChange::Attributes(it) if it.uid.is_some()))
+            .partition_point(|edit| edit.at_ns <= file.rare.attribute_version)
+    }
+
+    /// A later write has set the modification time, so an edit that is sent again must not.
+    pub(crate) fn forget_mtime(&mut self) {
+        for edit in &mut self.list {
+            if let EditChange::Attributes(change) = &mut edit.change {
+                change.mtime = None;
+            }
+        }
+    }
+
+    /// Whether another user gives the file to this one.
+    pub(crate) fn gives_to(&self, uid: u32) -> bool {
+        let sets_owner =
+            |it: &Edit| matches!(&it.change, EditChange::Attributes(it) if it.uid == Some(uid));
+        self.author.uid != uid && self.list.iter().any(sets_owner)
     }
 }
 

@@ -1,35 +1,32 @@
-//! What a client knows of one inode: its attributes, and for an open file the writes that are not
-//! reported and the write lease.
+//! What a client knows of one inode: its attributes, and for an open file the writes and edits that
+//! are not reported, and how far its close has got.
 //!
 //! This is the only copy of the attributes in a client. The module is pure: it has no lock, atomic,
 //! clock or I/O.
 //!
-//! | event | attributes | unreported writes | write lease |
+//! | event | attributes | unreported writes | edits |
 //! | --- | --- | --- | --- |
 //! | reply (`learn`) | replaced unless they are newer | after a truncate by others, only the chains know their end | |
-//! | notice, new term | invalid, which `MetaLeases` say | | `None`, or invalid |
-//! | open with a lease (`begin_lease`) | | | `Held` |
+//! | notice, new term | invalid, which `MetaLeases` say | | |
 //! | write (`wrote`) | | one more | |
-//! | setattr under the lease (`edit`) | | one more | |
-//! | report (`reported`) | as for a reply | those before it end | |
+//! | deferred setattr (`edit`) | | | one more |
+//! | report (`reported`) | as for a reply | those before it end | only the refused ones stay |
 //! | truncate (`truncated`) | as for a reply | all end | |
-//! | close begins (`return_lease`) | | | `Held` becomes `Returning` |
-//! | the server has ended the session (`lease_returned`) | | | `Returned` |
-//! | close ends (`closed`, `take_returned_lease`) | as for a reply | those before it end, if the report was accepted | `None` |
+//! | close(2) (`begin_flush`) | | | no more are accepted |
+//! | end of a session (`closed`) | as for a reply | those before it end, if the report was accepted | |
 //!
 //! After each event, `draft` says what has to be reported, and `unreported` what the next process
 //! of a mount has to know.
 
 mod queries;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use client::{Layers, Since};
 use common::env::Instant;
 use types::{
     id::SessionId,
     inode::{Inode, Modified, signed},
-    lease::CUT_OFF,
     rpc::meta::{Edit, EditChange, LengthReport},
     user::Identity,
     version::TruncateVersion,
@@ -73,23 +70,6 @@ impl ContentStamp {
             ctime_ns: inode.times.ctime_ns,
         }
     }
-
-    pub(crate) fn length(self) -> u64 {
-        self.length
-    }
-}
-
-/// Identifies the content of a file during one write lease. Only writes and truncates of this
-/// client change it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LeasedContent(SessionId, Instant, TruncateVersion, u64);
-
-impl LeasedContent {
-    /// The content after one more write.
-    pub(crate) fn next(mut self) -> Self {
-        self.3 += 1;
-        self
-    }
 }
 
 /// Changes with the content of a file: after each write that the chains have acknowledged to this
@@ -97,43 +77,19 @@ impl LeasedContent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContentVersion(TruncateVersion, u64, ContentStamp);
 
-/// The right to say what the length and the times of a file are (protocol LE10).
-#[derive(Clone, Copy, Debug, Default)]
-enum WriteLease {
-    #[default]
-    None,
-    Held(Lease),
-    /// Its session is being closed. Until another client changes the file, which this client is
-    /// told first, the attributes here are right.
-    Returning(Lease),
-    /// The server has ended the session.
-    Returned(Lease),
+/// How far an open file is on its way from the create to the release (protocol CL11, CL12, CL14).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// This client has created it, and no program has closed it yet. Only then are edits deferred.
+    Created,
+    Open,
+    /// A program has closed a descriptor of the handle with this number. If that was the last one,
+    /// the release follows in a moment.
+    Flushed {
+        handle: u64,
+        at: Instant,
+    },
 }
-
-#[derive(Clone, Copy, Debug)]
-struct Lease {
-    /// The session with which this client got it.
-    session: SessionId,
-    since: Since,
-    /// The content at that time.
-    from: ContentStamp,
-    /// How often another request has changed the attributes, and its reply did not have them.
-    changes: u64,
-    /// The same number when the request for the newest attributes was sent.
-    refreshed: u64,
-}
-
-impl WriteLease {
-    fn get(&mut self) -> Option<&mut Lease> {
-        match self {
-            Self::None => None,
-            Self::Held(lease) | Self::Returning(lease) | Self::Returned(lease) => Some(lease),
-        }
-    }
-}
-
-/// Says whether the write lease of a session is still valid.
-pub(crate) type LeaseCheck<'a> = &'a dyn Fn(SessionId, Since) -> bool;
 
 /// What the write buffer of a file holds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -167,37 +123,14 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    /// On whose behalf a handle of `user` sends it.
-    pub(crate) fn sender<'a>(&'a self, user: &'a Identity) -> &'a Identity {
-        if self.edits.is_empty() {
-            user
-        } else {
-            &self.identity
-        }
-    }
-
     /// Whether the metadata server has not applied the report, although it has answered with these
     /// attributes.
     pub(crate) fn is_missing_in(&self, inode: &Inode) -> bool {
         inode.truncate_version() == self.report.truncate_version && inode.length() < self.report.end
     }
-
-    /// Whether this answer of the metadata server lacks edits of the report (protocol JN8).
-    pub(crate) fn lacks_edits(&self, inode: &Inode, now_ns: u64) -> bool {
-        let version = inode.rare.attribute_version;
-        self.edits.last().is_some_and(|last| {
-            // The reply to a repeated close can show what others have changed after the first one.
-            // Their requests only count the version up. Their edits hide this one, but cannot have
-            // got ahead of it unless this client was silent for long (protocol DU1).
-            let is_young = Duration::from_nanos(now_ns.saturating_sub(last.at_ns)) < CUT_OFF / 2;
-            version
-                .checked_sub(last.at_ns)
-                .is_none_or(|since| since > 1000 && !is_young)
-        })
-    }
 }
 
-/// The attributes of an open file, its unreported writes and its write lease.
+/// The attributes of an open file, its unreported writes and its edits.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct InodeState {
@@ -224,11 +157,7 @@ pub(crate) struct InodeState {
     /// A truncate failed here and may still happen. The number counts failed attempts to complete
     /// it.
     unended_truncate: Option<u32>,
-    lease: WriteLease,
-    /// The sessions with which the server has given a write lease. They count there until they end
-    /// or are given back, also in later terms.
-    leased_sessions: Vec<SessionId>,
-
+    phase: Phase,
     /// The modification time for the next report, and how often it was set. `Before` if nothing was
     /// written since the last one.
     modified: Modified,
@@ -267,9 +196,7 @@ impl InodeState {
             has_holes: false,
             had_holes: false,
             unended_truncate: None,
-            lease: WriteLease::None,
-            leased_sessions: Vec::new(),
-
+            phase: Phase::Open,
             modified: Modified::Before,
             modifications: 0,
             edits: None,
@@ -368,8 +295,7 @@ impl InodeState {
         self.modifications += 1;
     }
 
-    /// Notes the time of a write under the write lease. Programs see it at once, and the next
-    /// report contains it.
+    /// Notes the time of a write. Programs see it at once, and the next report contains it.
     pub(crate) fn modified_at(&mut self, now_ns: u64) {
         let known = &self.attributes.inode;
         let times = self
@@ -379,16 +305,20 @@ impl InodeState {
         // The clock of the server may be ahead. The number is even, as in the record for the next
         // process.
         let now_ns = (now_ns.max(times.ctime_ns) | 1).saturating_add(1) & !1;
-        // If a program has set a time in the future, the server says what the time is now.
-        self.set_modified(if times.mtime_ns <= signed(now_ns) {
-            Modified::At(now_ns)
-        } else {
-            Modified::Now
-        });
+        // If a program has set a time in the future, the server says what the time is now. It also
+        // removes the bits of privileges with the report.
+        self.set_modified(
+            if times.mtime_ns <= signed(now_ns) && known.mode & 0o6000 == 0 {
+                Modified::At(now_ns)
+            } else {
+                Modified::Now
+            },
+        );
     }
 
     /// A program has changed attributes. That goes with the next report.
     pub(crate) fn edit(&mut self, author: &Identity, edit: Edit) {
+        assert!(self.accepts_edit(author), "the edit may not be deferred");
         if matches!(&edit.change, EditChange::Attributes(it) if it.mtime.is_some()) {
             // Data that is sent later must not replace it.
             self.set_modified(Modified::Before);
@@ -405,9 +335,29 @@ impl InodeState {
         std::mem::replace(&mut self.edits, edits)
     }
 
-    /// The metadata server has accepted the report and returned the inode.
+    /// An ordinary request has made the oldest edit.
+    pub(crate) fn made_first_edit(&mut self) {
+        self.drop_edits(1);
+    }
+
+    fn drop_edits(&mut self, count: usize) {
+        self.edits.take_if(|edits| {
+            edits.list.drain(..count);
+            edits.list.is_empty()
+        });
+    }
+
+    /// The metadata server has accepted the report and returned the inode. The edits that are left
+    /// afterwards were refused.
     pub(crate) fn reported(&mut self, draft: &Draft, inode: &Inode) {
         self.learn(inode, None);
+        if let Some(edits) = &mut self.edits {
+            if draft.report.modified != Modified::Before {
+                edits.forget_mtime();
+            }
+            let made = edits.made_in(inode);
+            self.drop_edits(made);
+        }
         self.cover(draft);
     }
 
@@ -425,17 +375,17 @@ impl InodeState {
 
     /// The file was removed, so the report is no longer needed.
     pub(crate) fn removed(&mut self, draft: &Draft) {
+        self.edits = None;
         self.cover(draft);
         self.is_lost |= draft.session.is_some();
     }
 
     fn cover(&mut self, draft: &Draft) {
         self.reported = self.reported.max(draft.written);
-        self.edits.take_if(|it| it.list == draft.edits);
         if self.modifications == draft.modifications {
             self.modified = Modified::Before;
         }
-        if !self.has_unreported() {
+        if self.written == self.reported {
             self.forget_ends();
         }
     }
@@ -484,72 +434,16 @@ impl InodeState {
 
     pub(crate) fn remove_session(&mut self, session: SessionId) {
         self.sessions.remove(&session);
-        self.leased_sessions.retain(|leased| *leased != session);
     }
 
-    /// This client has got the write lease when it opened the file with this session.
-    pub(crate) fn begin_lease(&mut self, session: SessionId, since: Since, from: &Inode) {
-        self.lease = WriteLease::Held(Lease {
-            session,
-            since,
-            from: ContentStamp::of(from),
-            changes: 0,
-            refreshed: 0,
-        });
-        self.leased_sessions.push(session);
+    pub(crate) fn enter(&mut self, phase: Phase) {
+        self.phase = phase;
     }
 
-    /// The write lease ends at once. `given_back` are the sessions for which the server is about to
-    /// be told.
-    pub(crate) fn end_lease(&mut self, given_back: &[SessionId]) {
-        self.lease = WriteLease::None;
-        (self.leased_sessions).retain(|leased| !given_back.contains(leased));
-    }
-
-    /// A session for writing is about to end. The program has closed it at `closed`. The write
-    /// lease may belong to it, also if this client has noted another session: the replies to two
-    /// opens may have arrived in another order.
-    pub(crate) fn return_lease(&mut self, closed: Instant) {
-        if let WriteLease::Held(lease) = self.lease
-            && lease.since.asked <= closed
-        {
-            self.lease = WriteLease::Returning(lease);
-        }
-    }
-
-    /// The session has ended, and with it the lease.
-    pub(crate) fn lease_returned(&mut self) {
-        if let Some(&mut lease) = self.lease.get() {
-            self.lease = WriteLease::Returned(lease);
-        }
-    }
-
-    /// A close has ended. Returns the content at the start of the lease, if that was valid until
-    /// now.
-    pub(crate) fn take_returned_lease(&mut self, is_valid: LeaseCheck<'_>) -> Option<ContentStamp> {
-        let (WriteLease::Returning(lease) | WriteLease::Returned(lease)) = self.lease else {
-            return None;
-        };
-        self.lease = WriteLease::None;
-        is_valid(lease.session, lease.since).then_some(lease.from)
-    }
-
-    /// Another request has changed the attributes, and its reply did not have them.
-    pub(crate) fn invalidate_attributes(&mut self) {
-        if let Some(lease) = self.lease.get() {
-            lease.changes += 1;
-        }
-    }
-
-    /// To be called before a request for the attributes. `refreshed` takes the result.
-    pub(crate) fn begin_refresh(&mut self) -> u64 {
-        self.lease.get().map_or(0, |lease| lease.changes)
-    }
-
-    /// The reply has the attributes.
-    pub(crate) fn refreshed(&mut self, changes: u64) {
-        if let Some(lease) = self.lease.get() {
-            lease.refreshed = lease.refreshed.max(changes);
+    /// A program closes the file, so each later change of attributes waits for its commit.
+    pub(crate) fn begin_flush(&mut self) {
+        if self.phase == Phase::Created {
+            self.phase = Phase::Open;
         }
     }
 }

@@ -45,7 +45,6 @@ impl Context {
         };
         layers.stack().top.is_some()
             || self.cache.valid(file.inode, |known, _| layers.is_of(known)) == Some(true)
-            || file.has_write_lease(self.leases())
             || file
                 .state
                 .get(|it| it.attributes().inode.is_in_snapshot() && !it.is_replaced)

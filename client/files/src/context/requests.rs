@@ -1,7 +1,7 @@
 //! Requests to the metadata servers, within the time limit of the present operation. Attributes in
 //! replies go into the cache.
 
-use std::{any::Any, time::Duration};
+use std::time::Duration;
 
 use client::{MetaClient, Reply};
 use types::{
@@ -9,23 +9,14 @@ use types::{
     inode::Inode,
     rpc::{
         Rpc,
-        meta::{
-            Create, CreateRequest, GetAttr, GetWriters, GetXattr, InodeRequest, Link, ListXattrs,
-            Lookup, NameRequest, Open, OpenRequest, RemoveSmallTree, RemoveXattr, Rename, Run,
-            RunRequest, SetAttr, SetAttrRequest, SetXattr, SetXattrRequest, Unlink, XattrRequest,
-        },
+        meta::{GetAttr, GetWriters, InodeRequest, Lookup, NameRequest},
         mover::{Task, TaskRequest},
     },
     status::{Detail, Status, StatusCode},
     user::Identity,
 };
 
-use crate::{
-    cache::{edits::Edits, inode::InodeState},
-    context::Context,
-    metrics, operation,
-    tables::open_file::OpenFile,
-};
+use crate::{context::Context, metrics, operation, tables::open_file::OpenFile};
 
 /// The pause between two attempts of a request that must be answered.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -118,11 +109,7 @@ impl Context {
         request: &M::Request,
     ) -> Reply<Result<M::Response, Status>> {
         let meta = meta.on_behalf_of(operation::origin());
-        let committed = self
-            .commit_edits(&|file, edits| self.depends_on(M::METHOD, identity, request, file, edits))
-            .await;
-        let checked = committed.and_then(|()| self.check_no_loss(request));
-        match checked.and_then(|()| self.deadline()) {
+        match self.deadline() {
             Ok(deadline) => {
                 metrics::awaited(M::NAME);
                 let mut reply = meta
@@ -142,73 +129,6 @@ impl Context {
                 since: self.leases().asks(),
             },
         }
-    }
-
-    /// Waits until the journal has committed the edits of some files, or has noted their loss.
-    pub(crate) async fn commit_edits(
-        &self,
-        is_needed: &(dyn Fn(InodeId, &Edits) -> bool + Sync),
-    ) -> Result<(), Status> {
-        let tasks = self.journal.request(is_needed);
-        if !tasks.is_empty() {
-            metrics::awaited("journal");
-            self.journal.hurry.notify_one();
-        }
-        for task in tasks {
-            Box::pin(operation::wait(self.env(), task.closed())).await?;
-        }
-        Ok(())
-    }
-
-    /// Refuses to give rights on a file until a program has learnt of a loss (protocol JN8). After
-    /// a lost `chown`, `chmod u+s` would otherwise make a program that runs as root.
-    fn check_no_loss(&self, request: &dyn Any) -> Result<(), Status> {
-        let chmod = request
-            .downcast_ref()
-            .and_then(|it: &SetAttrRequest| it.change.mode.and(Some(it.inode)));
-        let inode = chmod.or_else(|| request.downcast_ref().map(|it: &SetXattrRequest| it.inode));
-        let loss = inode.and_then(|inode| self.errors.unseen(inode));
-        loss.filter(|it| it.code == StatusCode::DataLost)
-            .map_or(Ok(()), |it| Err(it.refused()))
-    }
-
-    /// Whether the result of a request can depend on the edits of a file (protocol JN4). Edits take
-    /// no right from others, and replies with attributes are corrected here, so few requests do.
-    fn depends_on(
-        &self,
-        method: u16,
-        user: &Identity,
-        request: &dyn Any,
-        file: InodeId,
-        edits: &Edits,
-    ) -> bool {
-        let is_checked = || *user != Identity::of_client() && !self.acting(user).is_root();
-        let inode = match method {
-            SetAttr::METHOD => request.downcast_ref().map(|it: &SetAttrRequest| it.inode),
-            SetXattr::METHOD => request.downcast_ref().map(|it: &SetXattrRequest| it.inode),
-            GetXattr::METHOD | RemoveXattr::METHOD => {
-                request.downcast_ref().map(|it: &XattrRequest| it.inode)
-            }
-            ListXattrs::METHOD => request.downcast_ref().map(|it: &InodeRequest| it.inode),
-            Run::METHOD => request.downcast_ref().map(|it: &RunRequest| it.inode),
-
-            _ if !is_checked() => None,
-            Open::METHOD => request.downcast_ref().map(|it: &OpenRequest| it.inode),
-            Create::METHOD => request.downcast_ref().and_then(|it: &CreateRequest| {
-                let found = self
-                    .cache
-                    .names
-                    .find(it.parent, &it.name)
-                    .unwrap_or(Some(file));
-                found.filter(|_| !it.exclusive)
-            }),
-            // In a sticky directory, the owner of the file matters.
-            Unlink::METHOD | Rename::METHOD | Link::METHOD | RemoveSmallTree::METHOD => {
-                return edits.author.uid != user.uid && edits.sets_owner();
-            }
-            _ => None,
-        };
-        inode == Some(file)
     }
 
     /// Lets a mover replace a file of a data set by a copy that can be changed (protocol DS24).
@@ -240,18 +160,18 @@ impl Context {
         Ok(Reply { value, since })
     }
 
-    /// Like `ask_inode`, for a request that changes the attributes. If other clients may write the
-    /// file too, it goes to the metadata server that merges their reports. Write leases and the
-    /// sessions of readers are known only to the server of this client.
+    /// Like `ask_inode`, for a request that changes the attributes. If other clients have taken
+    /// away the lease on a file that is written here, they may write it too. Then the request goes
+    /// to the metadata server that combines their reports. Only the server of this client gives a
+    /// lease with the reply, and knows the sessions of readers.
     pub(crate) async fn change_inode<M: Rpc<Response = Inode>>(
         &self,
         identity: &Identity,
         inode: InodeId,
         request: &M::Request,
     ) -> Result<Inode, Status> {
-        let is_shared = |file: &OpenFile| {
-            file.is_dirty() && file.state.get(|it| it.leased_sessions().is_empty())
-        };
+        let is_shared =
+            |file: &OpenFile| file.is_dirty() && self.cache.valid(inode, |_, _| ()).is_none();
         let owner = self
             .files
             .get(inode)
@@ -293,16 +213,12 @@ impl Context {
         file: &OpenFile,
         inode_in: fn(&M::Response) -> &Inode,
     ) -> Result<M::Response, Status> {
-        let (request, outdated) = (
-            InodeRequest { inode: file.inode },
-            file.state.apply(InodeState::begin_refresh),
-        );
+        let request = InodeRequest { inode: file.inode };
         let Reply { value, since } = self.send::<M>(identity, &request).await;
         let response = value?;
         self.cache.learn(inode_in(&response), since);
         // The file may have been closed meanwhile.
         file.learn(inode_in(&response));
-        file.state.apply(|it| it.refreshed(outdated));
         Ok(response)
     }
 }

@@ -12,17 +12,17 @@ use types::{
     user::Identity,
 };
 
-use super::{ALL, OnConflict, PAUSE_MAX, PAUSE_MIN};
+use super::{
+    ALL, Locks, OnConflict, PAUSE_MAX, PAUSE_MIN,
+    table::{LocalLock, OwnerOnFile, Return, Right, Wanted},
+};
 use crate::{
-    locks::Locks,
     operation,
-    reports::Urgency,
+    reports::REPORT_PAUSE_MAX,
     tables::{
         handles::{FileHandle, HandleId},
-        lock_table::{LocalLock, OwnerOnFile, Return, Right, Wanted},
         open_file::OpenFile,
     },
-    write::settling::REPORT_PAUSE_MAX,
 };
 
 pub(crate) fn locked() -> Status {
@@ -46,9 +46,9 @@ impl Locks {
         lock: FileLock,
         on_conflict: OnConflict<'_>,
     ) -> Result<bool, Status> {
-        let (locks, mut may_ask, mut until) = (&self.ctx.lock_table, true, None);
+        let (locks, mut may_ask, mut until) = (&self.table, true, None);
         let mut has_waited = false;
-        *handle.file.used.lock() = self.ctx.env().now();
+        *handle.file.locked_at.lock() = self.ctx.env().now();
         loop {
             let mut released = pin!(locks.released.notified());
             released.as_mut().enable();
@@ -90,7 +90,7 @@ impl Locks {
 
     /// Asks for the right to manage the locks of a file. Returns whether this client has it.
     async fn manage_locks(self: &Arc<Self>, handle: &FileHandle) -> Result<bool, Status> {
-        let (locks, inode) = (&self.ctx.lock_table, handle.file.inode);
+        let (locks, inode) = (&self.table, handle.file.inode);
         if locks.has_lost_management(inode, self.ctx.losses()) {
             let lost = locks.end_managed(inode);
             self.release_locks_later(lost.into_iter().collect());
@@ -141,7 +141,7 @@ impl Locks {
 
     /// Asks whether this client still manages the locks of a file, after a new term has begun.
     async fn ask_again(self: &Arc<Self>, handle: &FileHandle) -> Result<(), Status> {
-        let (locks, inode) = (&self.ctx.lock_table, handle.file.inode);
+        let (locks, inode) = (&self.table, handle.file.inode);
         let (right, change) = (self.right(), LockChange::Lock(MANAGED));
         let asked = self
             .lock_requests
@@ -163,7 +163,7 @@ impl Locks {
 
     /// Waits while the locks of a file are being stored at the server.
     pub(crate) async fn until_returned(&self, inode: InodeId) {
-        let locks = &self.ctx.lock_table;
+        let locks = &self.table;
         loop {
             let mut released = pin!(locks.released.notified());
             released.as_mut().enable();
@@ -177,7 +177,7 @@ impl Locks {
     /// Another client needs a lock of a file whose locks this client may manage: stores them at the
     /// server, when the server knows what was written under them. Returns at once.
     pub(crate) fn return_locks(self: &Arc<Self>, inode: InodeId) {
-        match self.ctx.lock_table.wants_return(inode) {
+        match self.table.wants_return(inode) {
             Wanted::Now => self.store_locks_later(inode, false),
             Wanted::Soon => {}
             Wanted::Never => self.release_locks_later(vec![(inode, MANAGER)]),
@@ -195,7 +195,7 @@ impl Locks {
     }
 
     async fn store_locks(&self, inode: InodeId, has_begun: bool) {
-        let (locks, file) = (&self.ctx.lock_table, self.ctx.files.get(inode));
+        let (locks, file) = (&self.table, self.ctx.files.get(inode));
         if let Some(file) = &file {
             drop(file.resuming.read().await);
         }
@@ -249,13 +249,13 @@ impl Locks {
         inode: InodeId,
         file: Option<&Arc<OpenFile>>,
     ) -> Result<(), Status> {
-        let locks = &self.ctx.lock_table;
+        let locks = &self.table;
         if let Some(file) = file {
             // What was written since, also through mappings, under locks that are released by now.
             let mapped = self.collect_writes(file.user(), inode);
             operation::wait(self.ctx.env(), mapped).await?;
             self.writes.write_back(file).await?;
-            let reported = self.reports.report_sent(file, Urgency::Awaited).await;
+            let reported = self.reports.report_sent(file).await;
             if file.has_unreported() {
                 reported?;
             }

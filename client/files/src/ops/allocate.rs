@@ -16,7 +16,6 @@ use crate::{
     cache::inode::InodeState,
     context::layers::Outdated,
     quotas::Extent,
-    reports::Urgency,
     tables::{handles::HandleId, open_file::OpenFile},
 };
 
@@ -80,13 +79,13 @@ impl FileSystem {
         allocation: Allocation,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let handle = self.ctx.writable(handle)?;
+            let handle = self.parts.locks.writable(handle)?;
             if range.end > FILE_LENGTH_MAX {
                 let message = format!("no file can be {} bytes long", range.end);
                 return Err(Status::new(StatusCode::FileTooLarge, message));
             }
             let file = &handle.file;
-            let write = self.parts.sessions.begin_write(&handle).await?;
+            let write = self.parts.writes.begin_write(&handle).await?;
             file.check_flags(!allocation.zeroes)?;
             let file_length = self.parts.writes.settled(identity, file).await?.length();
             let new = range.end.saturating_sub(range.start.max(file_length));
@@ -138,7 +137,7 @@ impl FileSystem {
                 // After a durable report, the holes are counted only at the last close. A program
                 // that fills the range until then does not cause a count with each report.
                 let _exchange = self.ctx.lock_exchange(file).await?;
-                self.parts.reports.report(file, Urgency::Fsync).await?;
+                self.parts.reports.report_for_fsync(file).await?;
             }
             Ok(())
         })
@@ -147,7 +146,7 @@ impl FileSystem {
     /// Where the data of a file ends, if that matters for a range up to `wanted`. Other clients may
     /// have written behind the known `length`.
     async fn end_of_data(&self, file: &OpenFile, length: u64, wanted: u64) -> Result<u64, Status> {
-        if wanted <= length || file.may_defer(self.leases()) {
+        if wanted <= length {
             return Ok(length);
         }
         Ok(length.max(self.ctx.held_end(file).await?))
@@ -192,10 +191,7 @@ impl FileSystem {
             // No update is sent for a chunk that is missing. If the layer is sealed, the next one
             // may have it.
             let removed = match removed {
-                Ok(count)
-                    if count <= u64::from(chunks.end() - chunks.start())
-                        && !file.has_write_lease(self.leases()) =>
-                {
+                Ok(count) if count <= u64::from(chunks.end() - chunks.start()) => {
                     storage
                         .check_top(top.id, top.layout(), chunks.clone())
                         .await

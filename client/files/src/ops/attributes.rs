@@ -1,12 +1,12 @@
 //! Attributes of inodes, and the space of the whole file system.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use client::Reply;
 use futures::future::BoxFuture;
 use types::{
     id::InodeId,
-    inode::{Inode, Modified},
+    inode::Inode,
     limit::{LimitKind, LimitedDirectory},
     rpc::meta::{
         AttrChange, CacheUse, Edit, EditChange, GetAttr, InodeRequest, SetAttr, SetAttrRequest,
@@ -20,7 +20,6 @@ use crate::{
     FileSystem,
     cache::{edits::takes_rights, inode::InodeState},
     operation,
-    reports::Urgency,
     tables::{handles::HandleId, open_file::OpenFile},
 };
 
@@ -153,9 +152,7 @@ impl FileSystem {
             }
             let handle = handle.and_then(|handle| self.ctx.handles.file(handle).ok());
             let writing = match &handle {
-                Some(handle) if handle.can_write => {
-                    Some(self.parts.sessions.writing(handle).await?)
-                }
+                Some(handle) if handle.can_write => Some(self.parts.writes.writing(handle).await?),
                 _ => None,
             };
             let request = SetAttrRequest {
@@ -167,24 +164,18 @@ impl FileSystem {
         })
     }
 
-    /// Puts a change into the journal, if that is possible (protocol JN2). Returns the new
-    /// attributes.
+    /// Defers a change, if that is possible (protocol CL14). Returns the new attributes.
     pub(super) async fn edit(
         &self,
         identity: &Identity,
         inode: InodeId,
         change: EditChange,
     ) -> Result<Option<Inode>, Status> {
-        let may_edit = |file: &Arc<OpenFile>| {
-            self.parts.closes.may_edit.load(Ordering::Relaxed) && file.has_write_lease(self.leases())
-// Otherwise a snapshot would not ask for the edit (protocol LY6).
-&& file.top().is_some() && !self.ctx.journal.is_behind(self.env().now())
-        };
+        let may_edit = |file: &Arc<OpenFile>| file.state.get(|it| it.accepts_edit(identity));
         let Some(file) = self.ctx.files.get(inode).filter(may_edit) else {
             return Ok(None);
         };
-        // So the known attributes have the result of each earlier report, and no close is under
-        // way.
+        // So the known attributes have the result of each earlier report.
         let _exchange = self.ctx.lock_exchange(&file).await?;
         let shown = || file.own_attributes(self.leases()).map(|(inode, _)| inode);
         let (user, Some(before)) = (self.acting(identity), shown()) else {
@@ -203,7 +194,7 @@ impl FileSystem {
             return Ok(None);
         }
         let is_first = !file.has_edits();
-        // Under the lock, because the lease may have been recalled meanwhile.
+        // Under the lock, because the file may have been closed meanwhile.
         let added = file
             .state
             .apply(|it| it.accepts_edit(identity).then(|| it.edit(identity, edit)));
@@ -220,6 +211,10 @@ impl FileSystem {
         request: SetAttrRequest,
     ) -> Result<Inode, Status> {
         let (inode, is_emptied) = (request.inode, request.change.length == Some(0));
+        if request.change.mode.is_some() {
+            self.parts.reports.commit_edits(inode).await?;
+            self.ctx.errors.check_no_lost_edits(inode)?;
+        }
         let changed = self.change_in_order(identity, request).await?;
         if is_emptied {
             self.ctx.errors.forget_data(inode);
@@ -238,12 +233,10 @@ impl FileSystem {
             self.ctx
                 .change_inode::<SetAttr>(identity, file.inode, request)
         );
-        let changed = match request.change.length {
+        match request.change.length {
             Some(_) => self.parts.writes.under_locks(file, changing).await,
             None => changing.await,
-        };
-        // It may have run, and then an edit of the known attributes would be refused.
-        changed.inspect_err(|_| file.state.apply(InodeState::invalidate_attributes))
+        }
     }
 
     async fn change_in_order(
@@ -283,30 +276,12 @@ impl FileSystem {
         request: &SetAttrRequest,
     ) -> Result<Inode, Status> {
         let is_truncate = request.change.length.is_some();
-        // A later report would remove these bits.
-        let has_privileges = request.change.mode.is_some_and(|mode| mode & 0o6000 != 0);
-        // What was written before must be stored before the file is protected.
-        let must_wait = is_truncate || has_privileges || request.change.flags.is_some();
-        if !must_wait && file.may_defer(self.leases()) {
-            let exchange = self.ctx.lock_exchange(file).await?;
-            if file.has_edits() {
-                self.parts.reports.report(file, Urgency::Awaited).await?;
-            }
-            let changed = self.send_change(identity, file, request);
-            file.learn(&changed.await?);
-            if request.change.mtime.is_some() {
-                // The next report must not undo this.
-                file.state.apply(|it| it.set_modified(Modified::Before));
-            }
-            drop(exchange);
-            return self.parts.writes.shown(identity, file).await;
-        }
         // Data that was written before a truncate must not reach the chains after it.
         self.parts.writes.write_back(file).await?;
         let _exchange = self.ctx.lock_exchange(file).await?;
         // Earlier writes are reported first. A later report would overwrite a time that is set now,
         // and a truncate must know how much there is to cut.
-        self.parts.reports.report(file, Urgency::Awaited).await?;
+        self.parts.reports.report(file).await?;
         let changed = self.send_change(identity, file, request);
         let changed = changed.await;
         match &changed {

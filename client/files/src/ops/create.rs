@@ -1,5 +1,7 @@
 //! New files and special files.
 
+use std::sync::atomic::Ordering;
+
 use client::Reply;
 use futures::future::BoxFuture;
 use types::{
@@ -16,6 +18,7 @@ use types::{
 
 use crate::{
     FileSystem,
+    cache::inode::Phase,
     tables::handles::{Access, HandleId},
 };
 
@@ -87,14 +90,10 @@ impl FileSystem {
             };
 
             let before = self.before_open();
-            let Reply {
-                value:
-                    CreateReply {
-                        inode,
-                        directory,
-                        reserved,
-                    },
-                since,
+            let CreateReply {
+                inode,
+                directory,
+                reserved,
             } = self.ask_create(identity, &request).await?;
             let id = inode.id;
             let current = match &directory {
@@ -105,17 +104,19 @@ impl FileSystem {
                 }
             };
             if let (Err(_), Some(session)) = (&current, session) {
-                self.parts.sessions.end_session_later(identity, id, session);
+                self.parts.closes.end_session_later(identity, id, session);
             }
             // Last, because only `close` removes the handle.
             let current = current?;
             let stored = self.as_stored(&current);
             let opened = self.opened(identity, stored, options.access, session)?;
-            self.take_write_lease(&opened, session, since);
             if let Ok(handle) = self.ctx.handles.file(opened.handle) {
                 self.parts
                     .quotas
                     .created(&handle, parent, session, reserved);
+                if directory.is_some() && self.parts.may_defer_edits.load(Ordering::Relaxed) {
+                    handle.file.state.apply(|it| it.enter(Phase::Created));
+                }
             }
             if name.is_empty()
                 && let Err(status) = self.keep_nameless(id).await
@@ -147,7 +148,7 @@ impl FileSystem {
         &self,
         identity: &Identity,
         request: &CreateRequest,
-    ) -> Result<Reply<CreateReply>, Status> {
+    ) -> Result<CreateReply, Status> {
         let mut change = self
             .ctx
             .cache
@@ -159,12 +160,12 @@ impl FileSystem {
         if let Some(directory) = &value.directory {
             change.done(directory, since);
         }
-        Ok(Reply { value, since })
+        Ok(value)
     }
 
     /// Opens another session for a file without a name, which ends with the last use of the file.
-    /// Otherwise the file would be removed when the program closes the descriptor with which it has
-    /// made the file, although it may have others.
+    /// Otherwise the file would be removed with the handle that has made it, although the program
+    /// may have opened it again.
     async fn keep_nameless(&self, inode: InodeId) -> Result<(), Status> {
         let session = self.ctx.new_session();
         let request = OpenRequest {
@@ -178,7 +179,7 @@ impl FileSystem {
         let kept = self.ctx.keep_session(inode, session);
         if let Err(kept) = self.ctx.files.hold(inode, kept) {
             self.parts
-                .sessions
+                .closes
                 .end_kept_later(&Identity::of_client(), inode, kept);
         }
         Ok(())
@@ -237,7 +238,7 @@ impl FileSystem {
             };
             let CreateReply {
                 inode, directory, ..
-            } = self.ask_create(identity, &request).await?.value;
+            } = self.ask_create(identity, &request).await?;
             let directory = directory.ok_or_else(|| {
                 let message = "the metadata server has opened a file instead of creating it";
                 Status::new(StatusCode::Internal, message)

@@ -247,7 +247,7 @@ impl FileSystem {
         }))
     }
 
-    /// fsync(2) of a directory. Its names are durable already, so this waits for the journal.
+    /// fsync(2) of a directory. Its names are durable already, so this only checks that it exists.
     ///
     /// # Errors
     /// `Stale` when the directory was removed.
@@ -256,10 +256,7 @@ impl FileSystem {
         identity: &'a Identity,
         inode: InodeId,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        Box::pin(async move {
-            self.ctx.commit_edits(&|_, _| true).await?;
-            self.parts.reports.sync_inode(identity, inode).await
-        })
+        Box::pin(async move { self.parts.reports.sync_inode(identity, inode).await })
     }
 }
 

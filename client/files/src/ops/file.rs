@@ -1,8 +1,8 @@
 //! Open files: open, write, flush, sync, close. `read` is a module of its own.
 
-use std::{pin::pin, sync::atomic::Ordering, time::Duration};
+use std::{pin::pin, time::Duration};
 
-use client::{AppendRecord, Reply, Since};
+use client::{AppendRecord, Reply};
 use common::{
     backoff::Backoff,
     buf::{Payload, ProgramBuf, SharedBuf},
@@ -12,7 +12,6 @@ use handover::{HandoverRecord, Kind};
 use types::{
     id::{InodeId, LockOwner, SessionId},
     inode::Inode,
-    lease::Fact,
     rpc::{
         Rpc,
         meta::{CacheUse, Open, OpenRequest, Run, RunRequest},
@@ -118,10 +117,7 @@ impl FileSystem {
     /// # Errors
     /// `Stale` when the file was removed meanwhile.
     pub async fn protect(&self, inode: InodeId) -> Result<(), Status> {
-        // A file that only this client writes is protected anyway.
-        let is_leased = || {
-            self.ctx.cache.valid(inode, |_, _| ()).is_some() || self.own_attributes(inode).is_some()
-        };
+        let is_leased = || self.ctx.cache.valid(inode, |_, _| ()).is_some();
         for pause in LEASE_PAUSES_MS {
             self.until_removals_end(inode).await?;
             if !self.leases().are_granted() || is_leased() {
@@ -144,12 +140,10 @@ impl FileSystem {
         Box::pin(async move {
             let needs_session = access.writes() || access == Access::Execute;
             let session = needs_session.then(|| self.ctx.new_session());
+            self.parts.reports.commit_edits(inode).await?;
             let asked = self.before_open();
             let opened = match (access, session) {
                 (Access::Execute, Some(session)) => {
-                    self.ctx.closings.hurry_for(inode);
-                    // The kernel asks for its capabilities next.
-                    self.parts.writes.settle_closed(inode).await?;
                     let request = RunRequest { inode, session };
                     self.ask_unless_busy::<Run>(identity, &request).await
                 }
@@ -165,7 +159,6 @@ impl FileSystem {
             match (opened, session) {
                 (Ok(reply), session) => {
                     let opened = self.opened(identity, reply.value, access, session)?;
-                    self.take_write_lease(&opened, session, reply.since);
                     let Opened { inode, handle } = opened;
                     let newer = self.after_open(identity, handle, asked).await?;
                     let inode = newer.unwrap_or(inode);
@@ -177,7 +170,7 @@ impl FileSystem {
                 {
                     // The server may have stored the session.
                     self.parts
-                        .sessions
+                        .closes
                         .end_session_later(identity, inode, session);
                     Err(status)
                 }
@@ -190,7 +183,7 @@ impl FileSystem {
     pub(crate) fn before_open(&self) -> BeforeOpen {
         BeforeOpen {
             closes: self.ctx.recently_closed.count(),
-            removals: self.ctx.removals.changed.count(),
+            removals: self.ctx.recently_renamed.count(),
         }
     }
 
@@ -213,7 +206,7 @@ impl FileSystem {
             // A session keeps the file anyway.
             if !open.can_write && open.runs.is_none() {
                 self.until_removals_end(inode).await?;
-                is_outdated = ctx.removals.changed.includes(inode, before.removals);
+                is_outdated = ctx.recently_renamed.includes(inode, before.removals);
             }
             if is_outdated || ctx.recently_closed.includes(inode, before.closes) {
                 self.ctx.fetch(identity, &open.file).await.map(Some)
@@ -247,7 +240,7 @@ impl FileSystem {
         loop {
             match self.ctx.ask_inode::<M>(identity, request).await {
                 // The first answer may have taken long, because the client that has the file open
-                // had to report its writes.
+                // was asked to release it.
                 Err(status)
                     if status.code == StatusCode::ProgramRuns
                         && self.env().now()
@@ -257,29 +250,6 @@ impl FileSystem {
                 }
                 opened => return opened,
             }
-        }
-    }
-
-    /// Notes the write lease of a file that was opened, if the reply has given it.
-    pub(crate) fn take_write_lease(
-        &self,
-        opened: &Opened,
-        session: Option<SessionId>,
-        since: Since,
-    ) {
-        let (inode, session) = (&opened.inode, session.filter(|_| since.has_write_lease));
-        let Some((session, file)) = session.zip(self.ctx.files.get(inode.id)) else {
-            return;
-        };
-        *file.used.lock() = since.asked;
-        file.state.apply(|it| it.begin_lease(session, since, inode));
-        if self.leases().was_notified_since(
-            &Fact::Inode(inode.id),
-            since.notified(),
-            self.env().now(),
-        ) {
-            // The notice arrived before the reply.
-            self.parts.rights.end_write_lease(inode.id);
         }
     }
 
@@ -303,7 +273,7 @@ impl FileSystem {
         let file = acquired.inspect_err(|_| {
             if let Some(session) = session {
                 self.parts
-                    .sessions
+                    .closes
                     .end_session_later(identity, inode.id, session);
             }
         })?;
@@ -328,7 +298,7 @@ impl FileSystem {
         {
             Ok(_) => Ok(Opened { inode, handle: id }),
             Err(handle) => {
-                self.parts.closes.close_later(handle);
+                self.parts.closes.release_later(handle);
                 Err(disconnected())
             }
         }
@@ -385,7 +355,7 @@ impl FileSystem {
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<usize, Status>> {
         Box::pin(async move {
-            let handle = self.ctx.writable(handle)?;
+            let handle = self.parts.locks.writable(handle)?;
             if data.is_empty() {
                 return handle.check_writable().map(|()| 0);
             }
@@ -414,7 +384,7 @@ impl FileSystem {
         data: Payload,
     ) -> Result<usize, Status> {
         let (file, length) = (&handle.file, data.len());
-        let write = self.parts.sessions.begin_write(handle).await?;
+        let write = self.parts.writes.begin_write(handle).await?;
         file.check_flags(false)?;
         let extent = Extent::new(offset, length, false);
         let _filling = self.parts.quotas.reserve(handle, &write, extent).await?;
@@ -449,7 +419,7 @@ impl FileSystem {
         data: SharedBuf,
     ) -> Result<usize, Status> {
         let (length, expected_end) = (data.len(), offset + data.len() as u64);
-        let write = self.parts.sessions.begin_write(handle).await?;
+        let write = self.parts.writes.begin_write(handle).await?;
         handle.file.check_flags(true)?;
         let before = handle.file.length();
         let (origin, none) = (operation::origin(), HandoverRecord::default());
@@ -498,15 +468,8 @@ impl FileSystem {
         Ok(appended.written)
     }
 
-    /// The attributes of a file that only this client writes, and since when that is so. No server
-    /// is asked.
-    pub fn own_attributes(&self, inode: InodeId) -> Option<(Inode, Since)> {
-        self.ctx.own_attributes(inode)
-    }
-
-    /// What close(2) does for one descriptor of an open file: all writes are visible to clients
-    /// that open the file from now on, and `owner` has no locks on the file any more. The handle
-    /// stays open.
+    /// What close(2) does for one descriptor of an open file: all writes are stored with their
+    /// length, and `owner` has no locks on the file any more. The handle stays open.
     ///
     /// # Errors
     /// `BadSession` when the handle is not open; `Stale` when the file is lost.
@@ -515,42 +478,7 @@ impl FileSystem {
         handle: HandleId,
         owner: LockOwner,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        Box::pin(async move {
-            let (id, handle) = (handle, self.ctx.handles.file(handle)?);
-            let (file, holder) = (&handle.file, (handle.file.inode, owner));
-            let has_locks = self.ctx.lock_table.has_stored(holder);
-            let awaits_rings = has_locks
-                && operation::wait(self.env(), self.ctx.until_rings_written(file.inode))
-                    .await
-                    .is_err();
-            let reported = if handle.can_write && !has_locks && self.parts.closes.closes_early(file)
-            {
-                file.owes_report.store(true, Ordering::SeqCst);
-                // The data may be from before the lease.
-                file.had_write_lease.store(true, Ordering::Relaxed);
-                file.check_kept()
-            } else if handle.can_write {
-                self.parts.closes.end_writing(&handle).await
-            } else if has_locks {
-                // This close ends the locks of the process, which may have written through another
-                // handle.
-                self.parts.writes.report_writes_for(&handle).await
-            } else {
-                Ok(())
-            };
-
-            let released = if awaits_rings || reported.is_err() && file.is_dirty() {
-                // Only when the data is on the chains. Otherwise it could overwrite what the next
-                // owner writes.
-                self.parts.locks.release_locks_when_written(holder);
-                Ok(())
-            } else {
-                self.parts.locks.release_locks_of(holder).await
-            };
-            let written = self.ctx.errors.closed(file.inode, &handle.errors);
-            *file.flushed.lock() = Some((id.0, self.env().now()));
-            reported.and(written).and(released)
-        })
+        Box::pin(self.parts.closes.flush(handle, owner))
     }
 
     /// Waits until everything that was written to a file through this client can be read by other
@@ -571,14 +499,9 @@ impl FileSystem {
     pub fn close(&self, handle: HandleId) {
         self.parts
             .locks
-            .release_locks_later(self.ctx.lock_table.end_handle(handle));
+            .release_locks_later(self.parts.locks.table.end_handle(handle));
         if let Some(handle) = self.ctx.handles.remove(handle) {
-            let file = &handle.file;
-            if handle.can_write && file.has_write_lease(self.leases()) && !file.has_new_holes() {
-                self.parts.closes.close_soon(handle)
-            } else {
-                self.parts.closes.close_later(handle)
-            }
+            self.parts.closes.release_later(handle);
         }
     }
 
@@ -600,26 +523,6 @@ impl FileSystem {
     pub fn sync<'a>(&'a self, handle: HandleId) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let handle = self.ctx.handles.file(handle)?;
-            self.parts.writes.make_durable(&handle).await
-        })
-    }
-
-    /// Makes everything that was written to a file durable, and its length if that is needed to
-    /// read it (fdatasync(2)). If only this client writes the file and its length is durable
-    /// already, no metadata server is asked.
-    ///
-    /// # Errors
-    /// As `sync`.
-    pub fn sync_data<'a>(&'a self, handle: HandleId) -> BoxFuture<'a, Result<(), Status>> {
-        Box::pin(async move {
-            let handle = self.ctx.handles.file(handle)?;
-            let file = &handle.file;
-            self.parts.writes.write_back(file).await?;
-            if file.may_defer(self.leases()) && file.has_durable_length() {
-                self.ctx.commit_edits(&|_, _| true).await?;
-                self.ctx.errors.synced(file.inode, &handle.errors)?;
-                return file.check_kept();
-            }
             self.parts.writes.make_durable(&handle).await
         })
     }

@@ -21,7 +21,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, ops::paths::LastName};
+use crate::{FileSystem, ops::paths::LastName, tables::under_way::Work};
 
 /// So many secrets are kept. A program uses one at once.
 const SOURCES_MAX: usize = 4096;
@@ -80,13 +80,9 @@ impl FileSystem {
 
     /// The first sweep begins at once, and would count these files as empty (protocol EC11).
     async fn finish_closes(&self) {
-        let closings = &self.ctx.closings;
-        let ended = join_all(
-            closings
-                .files()
-                .into_iter()
-                .map(|it| closings.until_ended(it)),
-        );
+        let under_way = &self.ctx.under_way;
+        let closed = under_way.inodes(Work::Release).into_iter();
+        let ended = join_all(closed.map(|it| under_way.until_none(Work::Release, it)));
         let _in_time = self.env().timeout(CLOSES_PATIENCE, ended).await.is_ok();
     }
 

@@ -21,21 +21,16 @@ use types::{
 };
 
 use crate::{
-    FileSystem,
-    cache::inode::InodeState,
-    operation,
+    FileSystem, operation,
     tables::{
         open_file::OpenFile,
-        removals::{Removal, Scope},
+        under_way::{ANY_FILE, Work, WorkGuard},
     },
 };
 
 /// How many open files a request that may remove a name lists. With more, the client first asks
 /// which file it is.
 const OPEN_FILES_MAX: usize = 128;
-/// For how long a rename and the reports of its file wait for each other. The rename may wait for a
-/// client that waits for such a report.
-const ORDER_LIMIT: std::time::Duration = std::time::Duration::from_millis(200);
 /// The right to search a directory, for `Identity::may`.
 const SEARCH: u32 = 1;
 
@@ -52,7 +47,7 @@ pub(super) enum Changed<'a> {
 pub(super) struct Removing {
     /// For the request.
     pub(super) hold: Option<Hold>,
-    _under_way: Removal,
+    _under_way: Option<WorkGuard>,
 }
 
 /// A file that counts as open until this is dropped, so that it keeps its content if it is removed.
@@ -67,7 +62,7 @@ impl Drop for HeldOpen {
         for session in files.ctx.files.release(file.inode) {
             files
                 .parts
-                .sessions
+                .closes
                 .end_kept_later(&Identity::of_client(), file.inode, session);
         }
         files.parts.closes.release_unused_locks(file.inode);
@@ -221,9 +216,7 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<NewName, Status>> {
         Box::pin(async move {
             let file = self.ctx.files.get(inode);
-            if let Some(file) = file.as_ref().filter(|file| file.is_dirty())
-                && self.parts.quotas.enters_quota(inode, parent).await
-            {
+            if let Some(file) = file.as_ref().filter(|file| file.is_dirty()) {
                 self.parts.writes.report_writes(file).await?;
             }
             let request = LinkRequest {
@@ -363,26 +356,17 @@ impl FileSystem {
         mode: RenameMode,
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
-            let known = self.ctx.cache.names.find(new_parent, new_name);
-            if mode == RenameMode::Replace && known == Some(None) {
-                let (from, to) = (Name::new(parent, name), Name::new(new_parent, new_name));
-                match self.rename_to_new(identity, from, to).await {
-                    // Another client has made it meanwhile.
-                    Err(status) if status.code == StatusCode::Exists => {}
-                    renamed => return renamed,
-                }
-            }
             let lost = self
                 .parts
                 .writes
-                .settle_name(identity, parent, name, true)
+                .settle_name(identity, parent, name)
                 .await?;
             let lost = match mode {
                 RenameMode::Exchange => {
                     let other = self
                         .parts
                         .writes
-                        .settle_name(identity, new_parent, new_name, true);
+                        .settle_name(identity, new_parent, new_name);
                     let other = other.await?;
                     lost.or(other)
                 }
@@ -417,83 +401,9 @@ impl FileSystem {
                 hold: removing.as_ref().and_then(|it| it.hold.clone()),
             };
             let changed = Changed::Moves(Name::new(parent, name), Name::new(new_parent, new_name));
-            self.in_order(
-                Name::new(parent, name),
-                self.change_names::<Rename>(identity, request, changed, removing),
-            )
-            .await
+            self.change_names::<Rename>(identity, request, changed, removing)
+                .await
         })
-    }
-
-    /// Renames to a name that probably does not exist. No other file can be lost, so this need not
-    /// wait until the chains have the data.
-    ///
-    /// # Errors
-    /// `Exists` if the name exists; else as `rename`.
-    async fn rename_to_new(
-        &self,
-        identity: &Identity,
-        Name {
-            directory: parent,
-            name,
-        }: Name<'_>,
-        Name {
-            directory: new_parent,
-            name: new_name,
-        }: Name<'_>,
-    ) -> Result<ChangedNames, Status> {
-        let waits =
-            self.ctx.files.are_dirty() && self.parts.quotas.enters_quota(parent, new_parent).await;
-        let _lost = self
-            .parts
-            .writes
-            .settle_name(identity, parent, name, waits)
-            .await?;
-        let request = RenameRequest {
-            parent,
-            name: name.to_vec(),
-            new_parent,
-            new_name: new_name.to_vec(),
-            mode: RenameMode::NoReplace,
-            hold: None,
-        };
-        let changed = Changed::Moves(Name::new(parent, name), Name::new(new_parent, new_name));
-        self.in_order(
-            Name::new(parent, name),
-            self.change_names::<Rename>(identity, request, changed, None),
-        )
-        .await
-    }
-
-    /// Sends a request about the file with this name before or after its close in the background,
-    /// with which it would conflict.
-    async fn in_order<T>(&self, name: Name<'_>, request: impl Future<Output = T>) -> T {
-        let (inode, mut request) = (
-            self.ctx
-                .cache
-                .names
-                .find(name.directory, name.name)
-                .flatten(),
-            std::pin::pin!(request),
-        );
-        if let Some(file) = inode.and_then(|inode| self.ctx.files.get(inode)) {
-            let in_order = async {
-                let _exchange = self.ctx.lock_exchange(&file).await;
-                request.as_mut().await
-            };
-            if let Ok(reply) = self.env().timeout(ORDER_LIMIT, in_order).await {
-                return reply;
-            }
-        }
-        request.await
-    }
-
-    /// Another request than a report has changed the attributes of a file.
-    pub(crate) fn invalidate_attributes(&self, inode: InodeId) {
-        self.ctx.cache.invalidate(inode);
-        if let Some(file) = self.ctx.files.get(inode) {
-            file.state.apply(InodeState::invalidate_attributes);
-        }
     }
 
     /// Lets a file count as open, although no program has opened it yet. `None` if the inode is no
@@ -514,7 +424,9 @@ impl FileSystem {
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
     pub async fn until_removals_end(&self, inode: InodeId) -> Result<(), Status> {
-        operation::wait(self.env(), self.ctx.removals.until_ended(inode)).await
+        let earlier = |inode| self.ctx.under_way.until_earlier_end(Work::Removal, inode);
+        let both = futures::future::join(earlier(inode), earlier(ANY_FILE));
+        operation::wait(self.env(), both).await.map(drop)
     }
 
     /// Prepares a request that may remove the last name of a file: if the file is open here, its
@@ -525,13 +437,16 @@ impl FileSystem {
         parent: InodeId,
         name: &[u8],
     ) -> Removing {
-        let (expected, scope) = if self.leases().are_granted() {
+        self.parts.reports.commit_owners(identity).await;
+        // With leases, this client is asked before any other file than the expected one is removed.
+        let (expected, at_risk) = if self.leases().are_granted() {
             let expected = self.ctx.cache.names.find(parent, name).flatten();
-            (expected, Scope::Expected(expected))
+            (expected, expected)
         } else {
-            (None, Scope::Any)
+            (None, Some(ANY_FILE))
         };
-        let under_way = self.ctx.removals.begin(scope);
+        // Before the open files are listed.
+        let under_way = at_risk.map(|inode| self.ctx.under_way.begin(Work::Removal, inode));
         let inodes = match self.ctx.files.ids(OPEN_FILES_MAX) {
             Some(inodes) => inodes,
             None => {
@@ -589,8 +504,8 @@ impl FileSystem {
                 }
             }
             for inode in result.iter().flat_map(|changed| &changed.inodes) {
-                files.invalidate_attributes(*inode);
-                files.ctx.removals.changed.add(*inode);
+                files.ctx.cache.invalidate(*inode);
+                files.ctx.recently_renamed.add(*inode);
             }
             if let Some(hold) = removing.as_ref().and_then(|it| it.hold.as_ref()) {
                 files.held(&identity, hold, &result);
@@ -623,9 +538,7 @@ impl FileSystem {
             if let Err(session) = self.ctx.files.hold(*inode, session) {
                 // The file was closed meanwhile. In the background, because this operation may have
                 // no time left.
-                self.parts
-                    .sessions
-                    .end_kept_later(identity, *inode, session);
+                self.parts.closes.end_kept_later(identity, *inode, session);
             }
         }
     }

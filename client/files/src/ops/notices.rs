@@ -1,13 +1,20 @@
 //! Keeps the leases of this client, and passes the notices of the metadata server to the open files
 //! and the page cache (protocol LE2 to LE5).
 
+use std::sync::atomic::Ordering;
+
 use client::Listener;
 use common::shutdown::ShutdownSignal;
-use futures::{StreamExt, future::BoxFuture, stream};
+use discovery::OPERATION_LIMIT;
+use futures::{
+    StreamExt,
+    future::{self, BoxFuture},
+    stream,
+};
 use types::{
-    id::InodeId,
+    id::{InodeId, SessionId},
     lease::{Fact, Unit},
-    rpc::meta::StillOpen,
+    rpc::meta::{Answer, StillOpen},
     user::Identity,
 };
 
@@ -55,13 +62,109 @@ impl FileSystem {
         });
         asked.await;
     }
+
+    /// Takes notices of what other clients change (`client::Listener::notified`). Returns those of
+    /// the files that are open here.
+    fn take_notices(&self, changes: &[Fact]) -> Vec<StillOpen> {
+        let mut open = Vec::new();
+        for fact in changes {
+            match fact {
+                // The server asks again and again, and stores no session.
+                Fact::File(top) if top.snapshot_top().is_some() => open.extend(
+                    self.ctx
+                        .files
+                        .has_open_in(*top)
+                        .then(|| (*top, Some(self.ctx.new_session()))),
+                ),
+                Fact::Inodes(_) if fact.snapshot_top().is_some() => open.extend(
+                    fact.snapshot_top()
+                        .filter(|top| self.ctx.files.has_open_in(*top))
+                        .map(|top| (top, None)),
+                ),
+                Fact::File(inode) => {
+                    open.extend(
+                        self.keep_open(*inode)
+                            .map(|session| (*inode, Some(session))),
+                    );
+                }
+                Fact::Inodes(_) => {
+                    let first = self.ctx.files.first_open(fact.inodes());
+                    open.extend(first.map(|inode| (inode, None)));
+                }
+                Fact::Locks(inode) => self.parts.locks.return_locks(*inode),
+                Fact::Written(inode, session) => {
+                    self.parts.closes.give_back_later(*inode, *session)
+                }
+                Fact::Unused(inode, number) => self.answer_unused(*inode, *number),
+                _ => {}
+            }
+        }
+        open
+    }
+
+    /// A session that keeps a file which another client is about to remove, if it is open here. It
+    /// ends when the file is closed.
+    fn keep_open(&self, inode: InodeId) -> Option<SessionId> {
+        let files = &self.ctx.files;
+        let file = files.get(inode).filter(|file| file.is_open())?;
+        file.has_offered_hold.store(true, Ordering::Relaxed);
+        // A cache asks again and again about a file that stays open.
+        if let Some(session) = file.hold() {
+            return Some(session);
+        }
+        let session = self.ctx.new_session();
+        let held = files.hold(inode, self.ctx.keep_session(inode, session));
+        held.is_ok().then_some(session)
+    }
+
+    /// Answers the notice `Fact::Unused`. Returns at once.
+    fn answer_unused(&self, inode: InodeId, number: u64) {
+        let (ctx, quotas) = (self.ctx.clone(), self.parts.quotas.clone());
+        self.ctx.background.start(self.env(), "answer", async move {
+            let answer = async {
+                quotas.give_up_unused(inode).await;
+                ctx.ask::<Answer>(&Identity::of_client(), &number).await
+            };
+            // The server does not wait for long.
+            if let Ok(Err(status)) = ctx.env().timeout(OPERATION_LIMIT, answer).await {
+                tracing::debug!(%inode, %status, "a question of the metadata server was not answered");
+            }
+        });
+    }
+
+    /// Sends or discards all that programs have written before the present term (protocol LE12).
+    /// Returns at once.
+    fn send_old_data(&self) {
+        let (ctx, writes) = (self.ctx.clone(), self.parts.writes.clone());
+        let (term, open) = (ctx.leases().last_term(), ctx.files.all());
+        self.ctx
+            .background
+            .start(self.env(), "new-term", async move {
+                let reported = async {
+                    future::join_all(open.iter().map(|file| writes.until_all_visible(file))).await;
+                    // Otherwise the data may not be on the chains.
+                    if ctx.check_connected().is_ok() {
+                        ctx.leases().note_reported(term);
+                    }
+                };
+                let pages = async {
+                    for file in &open {
+                        writes.write_old_pages(file).await;
+                    }
+                };
+                future::join(reported, pages).await;
+                if ctx.check_connected().is_ok() {
+                    ctx.leases().note_settled(term);
+                }
+            });
+    }
 }
 
 struct Notices<'a>(&'a FileSystem);
 
 impl Listener for Notices<'_> {
     fn notified<'a>(&'a self, changes: &'a [Fact]) -> BoxFuture<'a, Vec<StillOpen>> {
-        let open = self.0.parts.rights.notified(changes);
+        let open = self.0.take_notices(changes);
         Box::pin(async move {
             if let Some(cache) = &self.0.ctx.page_cache {
                 cache.notified(changes).await;
@@ -72,7 +175,7 @@ impl Listener for Notices<'_> {
 
     /// Asks for the attributes of open files again, so that this client has leases on them.
     fn term_began(&self) {
-        self.0.parts.rights.term_began();
+        self.0.send_old_data();
         let (files, term) = (self.0.clone(), self.0.leases().last_term());
         let open = files.ctx.files.ids(OPEN_FILES_ASKED).unwrap_or_default();
         if open.is_empty() {

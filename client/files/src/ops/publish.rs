@@ -107,7 +107,7 @@ impl FileSystem {
 
     fn discard(&self, publisher: &Publisher, file: &Unnamed) {
         self.parts
-            .sessions
+            .closes
             .end_session_later(&publisher.identity, file.inode.id, file.session);
     }
 

@@ -11,9 +11,7 @@ use types::{
 };
 
 use crate::{
-    FileSystem,
-    cache::inode::InodeState,
-    operation,
+    FileSystem, operation,
     tables::handles::{FileHandle, HandleId},
 };
 
@@ -33,7 +31,7 @@ impl FileSystem {
         Box::pin(async move {
             let (from, to) = (
                 self.ctx.handles.file(source)?,
-                self.ctx.writable(destination)?,
+                self.parts.locks.writable(destination)?,
             );
             to.check_writable()?;
             let is_possible = from.can_read
@@ -60,7 +58,7 @@ impl FileSystem {
         range: Range<u64>,
     ) -> Result<Option<u64>, Status> {
         let file = &to.file;
-        let (_is_open, session) = self.parts.sessions.writing(to).await?;
+        let (_is_open, session) = self.parts.writes.writing(to).await?;
         let _truncation = operation::wait(self.env(), file.truncation.write()).await?;
         self.parts.writes.report_writes(file).await?;
         let _exchange = self.ctx.lock_exchange(file).await?;
@@ -82,7 +80,6 @@ impl FileSystem {
                 .get(inode)
                 .inspect(|it| it.layer_state.doubt());
         }
-        file.state.apply(InodeState::invalidate_attributes);
         let Some(inode) = shared? else {
             return Ok(None);
         };

@@ -8,7 +8,8 @@ use crate::{
     FileSystem,
     tables::{
         handles::{FileRecord, HandleId},
-        unsettled::{HeldBack, RingWrite, WriteRings},
+        under_way::{Work, WorkGuard},
+        write_rings::WriteRings,
     },
     takeover::Resumed,
 };
@@ -38,7 +39,7 @@ impl FileSystem {
 
     /// The files that programs have locked.
     pub fn locked(&self) -> BTreeSet<InodeId> {
-        self.ctx.lock_table.files()
+        self.parts.locks.table.files()
     }
 
     /// Waits until an inode is taken over from the previous process, and is not held back. `None`
@@ -53,24 +54,24 @@ impl FileSystem {
         let resuming = file
             .map(|it| it.resuming.clone())
             .filter(|it| it.try_read().is_err());
-        let unsettled = (resuming.is_some() || self.ctx.unsettled.has(inode))
-            .then(|| self.ctx.unsettled.clone())?;
+        let under_way = (resuming.is_some() || self.ctx.under_way.has(Work::Abandoned, inode))
+            .then(|| self.ctx.under_way.clone())?;
         Some(async move {
             if let Some(resuming) = resuming {
                 drop(resuming.read().await);
             }
-            unsettled.until_settled(inode).await;
+            under_way.until_none(Work::Abandoned, inode).await;
         })
     }
 
     /// Holds an inode back while a change of it goes on without its program (protocol HM6).
-    pub fn hold_back(&self, inode: InodeId) -> HeldBack {
-        self.ctx.unsettled.add(inode)
+    pub fn hold_back(&self, inode: InodeId) -> WorkGuard {
+        self.ctx.under_way.begin(Work::Abandoned, inode)
     }
 
     /// Keeps the locks of a file for a write that was taken from a ring (protocol HM6).
-    pub fn keep_locks(&self, inode: InodeId) -> RingWrite {
-        self.ctx.unsettled.add_write(inode)
+    pub fn keep_locks(&self, inode: InodeId) -> WorkGuard {
+        self.ctx.under_way.begin(Work::RingWrite, inode)
     }
 
     /// From now on, no lock of an open file is passed on before the writes in these rings.

@@ -1,7 +1,7 @@
 //! Waits for the data of all files, and says which of it is not stored (protocol DU11).
 //!
-//! A close may leave data to the background, and then no descriptor is left through which a program
-//! could get an error. So the end of a client and syncfs(2) report it.
+//! Programs can write through a mapping after their last close, and many ignore its result. So the
+//! end of a client and syncfs(2) report such a loss too.
 
 use std::{fmt, time::Duration};
 
@@ -103,7 +103,7 @@ impl FileSystem {
 
     /// The files with lost data that no `sync` has reported. Removed ones count only if their data
     /// was discarded after an interruption, because another host may have moved them elsewhere
-    /// without it (protocol DU3).
+    /// without it (protocol LE12).
     fn lost(&self, failures: Vec<(InodeId, Status, bool)>) -> Vec<Unwritten> {
         failures
             .into_iter()

@@ -38,7 +38,7 @@ impl FileSystem {
         // Before the check, so that what is buffered after the end of a lock counts as written
         // under it.
         let losses = self.ctx.losses();
-        let handle = self.ctx.writable(handle).ok()?;
+        let handle = self.parts.locks.writable(handle).ok()?;
         let range = offset..offset.saturating_add(data.len() as u64);
         if self.parts.space.known_space(&handle.file, &range) != Space::Enough {
             return None;
@@ -67,7 +67,7 @@ impl FileSystem {
     ///
     /// **If the process dies before that and none follows, the bytes are lost.**
     /// [`sync`](Self::sync) waits for the chains, and returns the error if the bytes could not be
-    /// written. So does [`flush`](Self::flush) if other clients may use the file.
+    /// written. So does [`flush`](Self::flush).
     ///
     /// If the buffer is full, this waits until there is space in it. If the disks are nearly full,
     /// this works like [`write`](Self::write).
@@ -109,7 +109,7 @@ impl FileSystem {
         appends: bool,
         is_mapped: bool,
     ) -> Result<usize, Status> {
-        let open = self.ctx.writable(handle)?;
+        let open = self.parts.locks.writable(handle)?;
         let (file, length) = (&open.file, data.len());
         let range = offset..offset.saturating_add(length as u64);
         let mut source = Source::Owned(data);
@@ -124,8 +124,8 @@ impl FileSystem {
             self.ctx.check_connected()?;
             // As in `try_write_behind`. A lock can end while this waits for space in the buffer.
             let losses = self.ctx.losses();
-            self.ctx.writable(handle)?;
-            let write = self.parts.sessions.begin_write(&open).await?;
+            self.parts.locks.writable(handle)?;
+            let write = self.parts.writes.begin_write(&open).await?;
             file.check_flags(appends)?;
             if !self.env().makes_mistake(Mistake::BufferWithoutTop) {
                 self.ctx.top_of(file, None).await?;
@@ -180,7 +180,7 @@ impl FileSystem {
         data: SharedBuf,
     ) -> BoxFuture<'_, Result<usize, Status>> {
         Box::pin(async move {
-            let file = &self.ctx.writable(handle)?.file;
+            let file = &self.parts.locks.writable(handle)?.file;
             let (written, seen_ns) = self.parts.writes.mapped_at(file);
             let writing = self.write(handle, offset, data, WriteOptions::default());
             self.parts

@@ -32,7 +32,7 @@ impl FileSystem {
                 inode,
                 name: name.to_vec(),
             };
-            self.parts.writes.settle_closed(inode).await?;
+            self.parts.reports.commit_edits(inode).await?;
             self.ctx.ask::<GetXattr>(identity, &request).await
         })
     }
@@ -74,7 +74,7 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<Vec<Vec<u8>>, Status>> {
         Box::pin(async move {
             let request = InodeRequest { inode };
-            self.parts.writes.settle_closed(inode).await?;
+            self.parts.reports.commit_edits(inode).await?;
             self.ctx.ask::<ListXattrs>(identity, &request).await
         })
     }
@@ -94,7 +94,7 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             check_name(name)?;
-            // The next process could not repeat the other modes (protocol JN7).
+            // The next process could not repeat the other modes (protocol CL14).
             if mode == XattrMode::Any
                 && let Some(change) = EditChange::of_xattr(name, value)
                 && self.edit(identity, inode, change).await?.is_some()
@@ -113,11 +113,10 @@ impl FileSystem {
                 // A later report of these writes would remove a capability that is set now.
                 self.parts.writes.report_writes(&file).await?;
             }
+            self.parts.reports.commit_edits(inode).await?;
+            self.ctx.errors.check_no_lost_edits(inode)?;
             let _change = self.ctx.cache.change(inode);
-            let set = self.ctx.ask::<SetXattr>(identity, &request).await;
-            // An ACL is also a part of the mode.
-            self.invalidate_attributes(inode);
-            set
+            self.ctx.ask::<SetXattr>(identity, &request).await
         })
     }
 
@@ -137,11 +136,9 @@ impl FileSystem {
                 inode,
                 name: name.to_vec(),
             };
-            self.parts.writes.settle_closed(inode).await?;
+            self.parts.reports.commit_edits(inode).await?;
             let _change = self.ctx.cache.change(inode);
-            let removed = self.ctx.ask::<RemoveXattr>(identity, &request).await;
-            self.invalidate_attributes(inode);
-            removed
+            self.ctx.ask::<RemoveXattr>(identity, &request).await
         })
     }
 }

@@ -7,7 +7,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -65,19 +65,6 @@ impl fmt::Display for HandleId {
     }
 }
 
-/// Whether a handle can write now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Writer {
-    /// It has this session.
-    Open(SessionId),
-    /// It has asked the metadata server to end this session, and does not know the result.
-    Ending(SessionId),
-    /// Its session has ended. The next write opens another one.
-    Resting,
-    /// It was closed, or was never opened for writing.
-    Closed,
-}
-
 /// What a handle knows about the quota of its file (`quotas`).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Allowance {
@@ -109,10 +96,10 @@ impl FileRecord {
     pub(crate) const WRITER: Field<WriterState> = Field::SECOND;
 }
 
-/// The state of the writer of an open file, for the next process.
+/// Whether an open file was closed, for the next process.
 ///
-/// The lowest two bits are the kind of state, the next one says whether the file was closed, and
-/// the others are the seed of the session, or 0 for the session with which the file was opened.
+/// Only a process of 0.3.0 sets the other bits, because it ends sessions at close(2). The lowest
+/// two say that it has done so, and those from the fourth on are the seed of a later session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WriterState(u64);
 
@@ -127,46 +114,29 @@ impl Word for WriterState {
 }
 
 impl WriterState {
+    const WITHOUT_SESSION: u64 = 3;
     const CLOSED: u64 = 4;
-
-    fn new(writer: Writer, seed: u64, is_closed: bool) -> Self {
-        let state = match writer {
-            Writer::Open(_) => 0,
-            Writer::Ending(_) => 1,
-            Writer::Resting => 2,
-            Writer::Closed => 3,
-        };
-        let closed = if is_closed { Self::CLOSED } else { 0 };
-        Self(seed << 3 | closed | state)
-    }
 
     pub(crate) fn is_closed(self) -> bool {
         self.0 & Self::CLOSED != 0
     }
 
-    pub(crate) fn seed(self) -> u64 {
-        self.0 >> 3
+    /// Whether the metadata server may not have the session of a handle that can write.
+    pub(crate) fn lacks_session(self) -> bool {
+        self.0 & Self::WITHOUT_SESSION != 0
     }
 
-    /// The state of a file that was opened with a session for writing.
-    pub(crate) fn writer(self, client: ClientId, first: SessionId) -> Writer {
-        let session = match self.seed() {
+    pub(crate) fn with_session(self) -> Self {
+        Self(self.0 & !Self::WITHOUT_SESSION)
+    }
+
+    /// The session of a handle that was opened with `first`.
+    pub(crate) fn session(self, client: ClientId, first: SessionId) -> SessionId {
+        match self.0 >> 3 {
             0 => first,
-            seed => session_of(client, seed),
-        };
-        match self.0 & 3 {
-            0 => Writer::Open(session),
-            1 => Writer::Ending(session),
-            2 => Writer::Resting,
-            _ => Writer::Closed,
+            seed => SessionId(unique_id(client, 1 << 63 | seed)),
         }
     }
-}
-
-/// The session of an open file whose first session has ended. The seed has up to 60 bits.
-pub(crate) fn session_of(client: ClientId, seed: u64) -> SessionId {
-    // The numbers of operations, which choose the other ids, are lower.
-    SessionId(unique_id(client, 1 << 63 | seed))
 }
 
 /// An open directory as the next process finds it.
@@ -184,10 +154,6 @@ pub(crate) struct FileHandle {
     /// The number that it got when it was opened.
     pub(crate) id: HandleId,
     pub(crate) kept: HandoverRecord,
-    /// See `WriterState`.
-    pub(crate) seed: AtomicU64,
-    /// The first number was removed.
-    pub(crate) is_closed: AtomicBool,
     pub(crate) file: Arc<OpenFile>,
     /// The identity that opened it.
     pub(crate) identity: Identity,
@@ -198,8 +164,9 @@ pub(crate) struct FileHandle {
     pub(crate) can_write: bool,
     /// How many numbers it has. It is closed with the last one.
     pub(crate) numbers: AtomicU32,
-    /// Writes hold this lock for reading, so the close waits for them before it reports the length.
-    pub(crate) writer: tokio::sync::RwLock<Writer>,
+    /// Its write session, until the release. Writes hold this lock for reading, so the release
+    /// waits for them before it reports the length.
+    pub(crate) session: tokio::sync::RwLock<Option<SessionId>>,
     /// The failures to write the file that this handle has returned.
     pub(crate) errors: SeenErrors,
     /// The session that shows that a program runs which was opened with this handle.
@@ -207,34 +174,19 @@ pub(crate) struct FileHandle {
 }
 
 impl FileHandle {
-    /// Changes the state of the writer, also for the next process.
-    pub(crate) fn set_writer(&self, writer: &mut Writer, now: Writer) {
-        *writer = now;
-        self.note_writer(now);
+    /// What the next process finds.
+    pub(crate) fn note(&self) -> WriterState {
+        self.kept.get(FileRecord::WRITER)
     }
 
-    /// Tells the next process about the state of the writer.
-    pub(crate) fn note_writer(&self, writer: Writer) {
-        loop {
-            let seed = self.seed.load(Ordering::Relaxed);
-            let is_closed = self.is_closed.load(Ordering::SeqCst);
-            let note = WriterState::new(writer, seed, is_closed);
-            self.kept.set(FileRecord::WRITER, note);
-            fence(Ordering::SeqCst);
-            // It may have been closed at the same time.
-            if is_closed == self.is_closed.load(Ordering::SeqCst) {
-                return;
-            }
-        }
+    pub(crate) fn change_note(&self, change: impl FnOnce(WriterState) -> WriterState) {
+        self.kept.set(FileRecord::WRITER, change(self.note()));
     }
 
     /// One of its numbers was removed. Returns the handle if that was the last one.
     fn without_number(self: Arc<Self>, id: HandleId) -> Option<Arc<Self>> {
         if id == self.id {
-            self.is_closed.store(true, Ordering::SeqCst);
-            // If the state is changing now, the session may be ending.
-            let writer = self.writer.try_read().map(|writer| *writer);
-            self.note_writer(writer.unwrap_or(Writer::Ending(SessionId(0))));
+            self.change_note(|note| WriterState(note.0 | WriterState::CLOSED));
         }
         let is_last = self.numbers.fetch_sub(1, Ordering::AcqRel) == 1;
         if is_last {

@@ -4,10 +4,10 @@
 //! There is one `OpenFile` per inode, shared by all its handles, so that one handle reads what
 //! another wrote. It lives until its last handle is closed at the metadata server too.
 //!
-//! Locks, taken in this order: `FileHandle::writer`, then `truncation` (writes share it, a truncate
-//! holds it alone), `exchange` (held during each request to the metadata server about this file, so
-//! that answers arrive in the order of the requests), then the state, which is never held across an
-//! await.
+//! Locks, taken in this order: `FileHandle::session`, then `truncation` (writes share it, a
+//! truncate holds it alone), `exchange` (held during each request to the metadata server about this
+//! file, so that answers arrive in the order of the requests), then the state, which is never held
+//! across an await.
 
 mod filled;
 mod holds;
@@ -38,10 +38,10 @@ use self::{filled::Stored, reservation::Reservation};
 use super::write_buffer::WriteBuffer;
 use crate::{
     cache::{
-        inode::{Buffered, ContentStamp, Draft, InodeState},
+        inode::{Buffered, Draft, InodeState},
         record::SharedState,
     },
-    tables::unsettled::WriteRings,
+    tables::write_rings::WriteRings,
 };
 
 pub(crate) use self::layers::Top;
@@ -71,19 +71,13 @@ pub(crate) struct OpenFile {
     pub(crate) buffered_version: AtomicU64,
     /// Some of the buffered bytes were written while a program had locked the file.
     pub(crate) was_locked: AtomicBool,
-    /// Some of the buffered bytes were written or closed under the write lease.
-    pub(crate) had_write_lease: AtomicBool,
-    /// When a program has last used the write lease, or has taken a lock.
-    pub(crate) used: Mutex<Instant>,
-    /// The number of the handle of which a program has last closed a descriptor, and when.
-    pub(crate) flushed: Mutex<Option<(u64, Instant)>>,
+    /// When a program has last taken a lock.
+    pub(crate) locked_at: Mutex<Instant>,
     /// Programs have changed no page through a mapping before this time that the page cache has not
     /// written back.
     pub(crate) pages_clean: Mutex<Instant>,
     /// `seen_ns` when the file was opened, which was before any change through a mapping.
     pub(crate) pages_seen_ns: AtomicU64,
-    /// A program has closed the file, and the metadata server may not know of all its writes.
-    pub(crate) owes_report: AtomicBool,
     /// Data was sent because of its age, and its length has to be reported.
     pub(crate) wants_report: AtomicBool,
     /// A task does this.
@@ -133,12 +127,9 @@ impl OpenFile {
             buffered_at: AtomicU64::new(0),
             buffered_version: AtomicU64::new(u64::MAX),
             was_locked: AtomicBool::new(false),
-            had_write_lease: AtomicBool::new(false),
-            used: Mutex::new(now),
-            flushed: Mutex::new(None),
+            locked_at: Mutex::new(now),
             pages_clean: Mutex::new(now),
             pages_seen_ns: AtomicU64::new(inode.written_ns()),
-            owes_report: AtomicBool::new(false),
             wants_report: AtomicBool::new(false),
             is_reporting: AtomicBool::new(false),
             is_unlisted: AtomicBool::new(false),
@@ -353,43 +344,10 @@ impl OpenFile {
         })
     }
 
-    /// Whether the durable length covers everything that was written. The caller knows that no
-    /// other client has cut the file.
-    pub(crate) fn has_durable_length(&self) -> bool {
-        let end = self.length();
-        self.state.get(|state| state.is_durable_up_to(end))
-    }
-
-    fn lease_check<'a>(
-        &self,
-        leases: &'a MetaLeases,
-    ) -> impl Fn(SessionId, Since) -> bool + use<'a> {
-        let inode = self.inode;
-        move |session, since| !leases.left(&Fact::Written(inode, session), since).is_zero()
-    }
-
-    /// See `InodeState::has_write_lease`.
-    pub(crate) fn has_write_lease(&self, leases: &MetaLeases) -> bool {
-        self.state
-            .get(|state| state.has_write_lease(&self.lease_check(leases)))
-    }
-
-    /// See `InodeState::may_defer`.
-    pub(crate) fn may_defer(&self, leases: &MetaLeases) -> bool {
-        self.state
-            .get(|state| state.may_defer(&self.lease_check(leases)))
-    }
-
-    /// See `InodeState::take_returned_lease`.
-    pub(crate) fn take_returned_lease(&self, leases: &MetaLeases) -> Option<ContentStamp> {
-        self.state
-            .apply(|state| state.take_returned_lease(&self.lease_check(leases)))
-    }
-
-    /// See `InodeState::own_attributes`.
+    /// The attributes under this client's lease, with its own writes and edits (protocol CL13).
+    /// `None` if a server has to be asked.
     pub(crate) fn own_attributes(&self, leases: &MetaLeases) -> Option<(Inode, Since)> {
-        self.state.get(InodeState::has_any_lease).then_some(())?;
-        *self.used.lock() = leases.now();
+        // First, because bytes leave the buffer after `wrote`.
         let buffered = {
             let buffer = self.buffer.lock();
             Buffered {
@@ -398,8 +356,11 @@ impl OpenFile {
                 changes_holes: buffer.changes_holes,
             }
         };
-        self.state
-            .get(|state| state.own_attributes(buffered, &self.lease_check(leases)))
+        self.state.get(|state| {
+            let since = state.attributes().since?;
+            let is_valid = !leases.left(&Fact::Inode(self.inode), since).is_zero();
+            Some((is_valid.then(|| state.shown(buffered))??, since))
+        })
     }
 }
 

@@ -120,7 +120,14 @@ impl WriteErrors {
         self.insert(inode, status, false);
     }
 
-    /// Attributes are lost. Until an fsync has returned that, nothing hides it (protocol JN8).
+    /// Refuses to give rights on a file until an fsync has returned the loss of its edits. After a
+    /// lost `chown`, `chmod u+s` would otherwise make a program that runs as root.
+    pub(crate) fn check_no_lost_edits(&self, inode: InodeId) -> Result<(), Status> {
+        let lost = self.0.lock().unseen_lost_edits(inode).cloned();
+        lost.map_or(Ok(()), |status| Err(status.refused()))
+    }
+
+    /// Attributes are lost. Until an fsync has returned that, nothing hides it (protocol CL14).
     pub(crate) fn add_lost_edits(&self, inode: InodeId, status: Status) {
         self.insert(inode, status, true);
     }
@@ -278,7 +285,7 @@ mod tests {
         assert!(errors.synced(FILE, &late).is_ok() && errors.is_empty());
     }
 
-    /// Checks protocol JN8.
+    /// Checks protocol CL14.
     #[test]
     fn neither_a_truncate_nor_a_later_failure_hides_lost_attributes() {
         let (errors, lost) = (

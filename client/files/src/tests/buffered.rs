@@ -89,10 +89,8 @@ async fn a_close_waits_for_the_chains_and_then_for_the_length() {
     fixture.buffer(handle, 10, b"more").await.unwrap();
     assert_eq!(fixture.files.env().now(), began);
     assert_eq!(fixture.asked(), []);
-    let session = fixture.session(handle);
     fixture.files.flush(handle, LockOwner(1)).await.unwrap();
-    let closed = Asked::Close(session, Some((14, 0)));
-    assert_eq!(fixture.asked(), [Asked::Write, closed]);
+    assert_eq!(fixture.asked(), [Asked::Write, Asked::Sync(Some((14, 0)))]);
 }
 
 /// A program on another host follows a log.
@@ -285,7 +283,7 @@ async fn a_file_is_complete_under_its_new_name() {
     let settled = files
         .parts
         .writes
-        .settle_name(identity, ROOT_INODE, b"x", true)
+        .settle_name(identity, ROOT_INODE, b"x")
         .await;
     settled.unwrap();
     let asked = [Asked::Lookup, Asked::Write, Asked::Sync(Some((13, 0)))];
@@ -293,20 +291,10 @@ async fn a_file_is_complete_under_its_new_name() {
     files
         .parts
         .writes
-        .settle_name(identity, ROOT_INODE, b"x", true)
+        .settle_name(identity, ROOT_INODE, b"x")
         .await
         .unwrap();
     assert_eq!(fixture.asked(), []);
-    // No other file can be lost, but others may use this one: the client has no write lease.
-    fixture.buffer(handle, 20, b"new").await.unwrap();
-    let settled = files
-        .parts
-        .writes
-        .settle_name(identity, ROOT_INODE, b"x", false)
-        .await;
-    settled.unwrap();
-    let asked = [Asked::Lookup, Asked::Write, Asked::Sync(Some((23, 0)))];
-    assert_eq!(fixture.asked(), asked);
 }
 
 #[tokio::test(start_paused = true)]

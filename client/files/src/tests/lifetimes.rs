@@ -74,7 +74,7 @@ async fn a_close_waits_for_writes_under_way_and_reports_them() {
         [Asked::Write, Asked::Close(session, Some((24, 0)))]
     );
     // This write found the handle before the close and begins after it.
-    let refused = fixture.files.parts.sessions.begin_write(&kept).await;
+    let refused = fixture.files.parts.writes.begin_write(&kept).await;
     assert_eq!(refused.unwrap_err().code, StatusCode::BadSession);
 }
 

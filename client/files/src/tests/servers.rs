@@ -23,12 +23,12 @@ use types::{
     routing::RoutingInfo,
     rpc::{
         meta::{
-            AttrChange, AwaitLock, Batch, ChangedNames, Close, CloseRequest, Create, CreateReply,
+            AttrChange, AwaitLock, ChangedNames, Close, CloseRequest, Create, CreateReply,
             CreateRequest, CreateUnnamed, CreateUnnamedRequest, GetAttr, GetLockRequest,
-            GetWriters, GiveBack, GiveBackRequest, InodeRequest, JournalEntry, LengthReport,
-            LockChange, Lookup, NameRequest, Open, OpenRequest, Publish, PublishRequest, Reserve,
-            ReserveRequest, Reserved, SetAttr, SetAttrRequest, SetLock, SetLockRequest, SetTime,
-            StatFs, StatFsReply, Sync, SyncRequest, Unlink, UnlinkRequest, Unreserve,
+            GetWriters, GiveBack, GiveBackRequest, InodeRequest, LengthReport, LockChange, Lookup,
+            NameRequest, Open, OpenRequest, Publish, PublishRequest, Reserve, ReserveRequest,
+            Reserved, SetAttr, SetAttrRequest, SetLock, SetLockRequest, SetTime, StatFs,
+            StatFsReply, Sync, SyncRequest, Unlink, UnlinkRequest, Unreserve,
         },
         storage::{QueryLastChunk, UpdateChunks, UpdateDone, UpdateReply, UpdateRequest},
     },
@@ -57,8 +57,6 @@ pub(super) enum Asked {
     SetLock(LockChange),
     AwaitLock,
     GiveBack,
-    /// With the number of sessions.
-    Batch(usize),
     CreateUnnamed,
     /// With the length.
     Publish(u64),
@@ -84,6 +82,8 @@ pub(super) struct World {
     pub(super) in_chains: u64,
     /// The metadata server has a truncate that is not completed.
     pub(super) truncating: bool,
+    /// The metadata server refuses to set attributes.
+    pub(super) refuses_attributes: bool,
     /// The metadata server no longer knows the file.
     pub(super) is_lost: bool,
     /// Why the metadata server refuses reports of the length.
@@ -178,7 +178,11 @@ impl World {
             self.version += 1;
         }
         let mut inode = self.inode();
-        edits.iter().for_each(|it| it.apply(&mut inode));
+        for edit in edits {
+            if edit.is_next(&inode) {
+                edit.apply(&mut inode);
+            }
+        }
         (self.mtime_ns, self.rare) = (inode.times.mtime_ns, inode.rare);
         let version = report.truncate_version.0;
         if version == self.version {
@@ -196,6 +200,9 @@ impl World {
     fn set_attr(&mut self, change: &AttrChange) -> Result<Inode, Status> {
         if self.truncating {
             return Err(Status::new(StatusCode::InvalidArgument, "chains are away"));
+        }
+        if self.refuses_attributes {
+            return Err(Status::new(StatusCode::NotPermitted, "immutable"));
         }
         if let Some(length) = change.length {
             self.length = length;
@@ -243,14 +250,15 @@ fn files(world: &SharedWorld) -> Router<SharedWorld> {
             world.asked.push(Asked::Lookup);
             ready(Ok(world.inode()))
         })
-        .on::<Create, _>(|world, request: CreateRequest, _| {
+        .on_encoded::<Create, _>(|world, request: CreateRequest, _| {
             let mut world = world.lock();
             world.asked.push(Asked::Create);
-            ready(Ok(CreateReply {
+            let created = CreateReply {
                 reserved: 0,
                 inode: world.inode(),
                 directory: (request.name == NEW).then(directory),
-            }))
+            };
+            ready(Ok(encode_reply(&created, Some(&world.opened))))
         })
         .on_encoded::<Open, _>(|world, request: OpenRequest, _| {
             let world = world.lock();
@@ -342,36 +350,17 @@ fn flat(report: LengthReport) -> (u64, u64) {
 }
 
 fn closes(world: &SharedWorld) -> Router<SharedWorld> {
-    let router =
-        Router::with_state(world).on::<Batch, _>(|world, requests: Vec<JournalEntry>, _| {
-            let mut world = world.lock();
-            world.asked.push(Asked::Batch(requests.len()));
-            if std::mem::take(&mut world.lost_answers) > 0 {
-                return ready(Ok(Vec::new()));
-            }
-            let closed = requests.iter().map(|request| {
-                let (JournalEntry::Close(CloseRequest { length, edits, .. })
-                | JournalEntry::Report(SyncRequest { length, edits, .. })) = request;
-                world.report(*length, edits);
-                Some(world.inode())
-            });
-            ready(Ok(closed.collect()))
-        });
-    router.on::<Close, _>(|world, request: CloseRequest, _| {
+    Router::with_state(world).on::<Close, _>(|world, request: CloseRequest, _| {
         let mut world = world.lock();
         let report = request.length.map(flat);
         world.asked.push(Asked::Close(request.session, report));
-        let is_current = world.report(request.length, &request.edits);
+        world.report(request.length, &request.edits);
         let (hangs, inode) = (world.hangs, world.inode());
         async move {
             if hangs {
                 pending::<()>().await;
             }
-            if is_current || !request.keeps_removed {
-                Ok(inode)
-            } else {
-                Err(truncated())
-            }
+            Ok(inode)
         }
     })
 }

@@ -17,8 +17,8 @@ use types::{
 };
 
 use crate::{
-    lock_requests::LockRequests,
-    tables::{lock_table::OwnerOnFile, open_file::OpenFile},
+    locks::{requests::LockRequests, table::OwnerOnFile},
+    tables::open_file::OpenFile,
 };
 
 const TAKE: LockChange = LockChange::Lock(BORDER);
@@ -56,7 +56,7 @@ impl<'a> Border<'a> {
             return Ok(());
         }
         let (locks, holder) = (self.locks, (self.file.inode, BORDER_OWNER));
-        let (env, table) = (locks.ctx.env(), &locks.ctx.lock_table);
+        let (env, table) = (locks.ctx.env(), &locks.table);
         let turn = self.file.border.clone().lock_owned().await;
         // A previous process may have left the lock. Then this append takes it over, unless its
         // release has begun.

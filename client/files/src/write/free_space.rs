@@ -33,12 +33,8 @@ pub(crate) struct FreeSpace {
 #[derive(Debug, Default)]
 struct Known {
     asked: Option<Instant>,
-    /// When a request was sent that was answered.
-    answered: Option<Instant>,
     /// Chains that may soon refuse new chunks.
     full: BTreeSet<ChainId>,
-    /// Chains that could be full before the next answer.
-    filling: BTreeSet<ChainId>,
     /// Chains that have refused data, and have taken no new chunk since. They may have less space
     /// than the servers know.
     refused: BTreeSet<ChainId>,
@@ -55,17 +51,6 @@ pub(crate) enum Space {
 }
 
 impl Known {
-    /// Whether data for these chains finds space, also if other clients fill them quickly.
-    fn has_room(&self, now: Instant, chains: impl FnOnce() -> BTreeSet<ChainId>) -> bool {
-        let is_fresh = |asked| now.saturating_duration_since(asked) < FRESH;
-        let all = [&self.filling, &self.refused];
-        self.answered.is_some_and(is_fresh)
-            && (all.iter().all(|set| set.is_empty()) || {
-                let chains = chains();
-                all.iter().all(|set| chains.is_disjoint(set))
-            })
-    }
-
     fn space(&self, now: Instant, chains: impl FnOnce() -> BTreeSet<ChainId>) -> Space {
         let age = self.asked.map(|asked| now.saturating_duration_since(asked));
         let Some(age) = age.filter(|age| *age < FRESH) else {
@@ -107,17 +92,6 @@ impl SpaceCheck {
         })
     }
 
-    /// Whether all data of a file that is not on the chains yet will find space there. Otherwise
-    /// its writer has to learn of the error.
-    pub(crate) fn has_room(&self, file: &OpenFile) -> bool {
-        let known = self.space.known.lock();
-        let is_written = file.buffer.lock().is_empty();
-        is_written
-            || known.has_room(self.ctx.env().now(), || {
-                self.ctx.chains_of(&file.layout, &(0..u64::MAX))
-            })
-    }
-
     /// Whether a range of a file certainly has space.
     pub(crate) async fn has_space(&self, file: &OpenFile, range: &Range<u64>) -> bool {
         if self.known_space(file, range) == Space::Unknown {
@@ -142,9 +116,7 @@ impl SpaceCheck {
         known.asked = Some(asked.max(self.ctx.env().now()));
         match answer {
             Ok(Ok(space)) => {
-                known.answered = Some(asked);
                 known.full = space.full_chains.into_iter().collect();
-                known.filling = space.filling_chains.into_iter().collect();
             }
             Ok(Err(status)) => tracing::debug!(%status, "cannot ask for the free space"),
             Err(_) => tracing::debug!("no answer about the free space"),
@@ -191,9 +163,6 @@ mod tests {
         assert_eq!(known.space(now, chains), Space::Unknown);
         known.asked = Some(now);
         assert_eq!(known.space(now, chains), Space::Enough);
-        assert!(!known.has_room(now, chains));
-        known.answered = Some(now);
-        assert!(known.has_room(now, chains));
         assert_eq!(known.space(now + FRESH, chains), Space::Unknown);
         known.full.insert(ChainId(3));
         assert_eq!(known.space(now + FRESH_IF_FULL, chains), Space::Enough);
@@ -204,11 +173,5 @@ mod tests {
         assert_eq!(known.space(now + FRESH_IF_FULL, chains), Space::Unknown);
         known.full.clear();
         assert_eq!(known.space(now, chains), Space::Short);
-        assert!(!known.has_room(now, chains));
-        known.refused.clear();
-        known.filling.insert(ChainId(3));
-        assert!(known.has_room(now, chains) && !known.has_room(now + FRESH, chains));
-        known.filling.insert(ChainId(1));
-        assert!(!known.has_room(now, chains));
     }
 }

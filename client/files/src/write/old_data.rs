@@ -1,10 +1,9 @@
 //! Data that programs have written before this client was cut off from the cluster, or suspended
-//! (protocol LE12 and DU3).
+//! (protocol LE12).
 //!
 //! **Other hosts may have written the same bytes meanwhile, so the old data would replace newer
 //! data.** The leases say whether this client was away, and the inode of a file says whether others
-//! have written it since. Data that was written under a write lease gets the lease again with this
-//! check, so that no other client begins to write before it is on the chains.
+//! have written it since.
 
 use std::{
     future,
@@ -20,40 +19,15 @@ use common::{
     env::{Instant, Mistake},
 };
 use types::{
-    id::InodeId,
-    rpc::meta::{GetAttr, InodeRequest, Reclaim, ReclaimRequest},
+    rpc::meta::{GetAttr, InodeRequest},
     status::{Status, StatusCode},
     timeouts::{NO_LIMIT, SEND_LIMIT},
-    user::Identity,
 };
 
-use crate::{
-    context::lock_has_ended,
-    sessions::Sessions,
-    tables::open_file::{HeldSession, OpenFile},
-    write::Writes,
-};
+use crate::{locks::lock_has_ended, tables::open_file::OpenFile, write::Writes};
 
 /// The pause between two questions to the leases.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// No other client has changed a file. If its data needs the write lease, this client has it until
-/// this is dropped.
-#[derive(Debug)]
-pub(crate) struct Unchanged<'a> {
-    sessions: &'a Arc<Sessions>,
-    inode: InodeId,
-    session: Option<HeldSession>,
-}
-
-impl Drop for Unchanged<'_> {
-    fn drop(&mut self) {
-        if let Some(session) = self.session.take() {
-            let own = Identity::of_client();
-            self.sessions.end_kept_later(&own, self.inode, session);
-        }
-    }
-}
 
 impl Writes {
     /// Sends data that programs have written at `written`. Gives up if the data is older than what
@@ -67,9 +41,8 @@ impl Writes {
     ) -> Result<T, Status> {
         let mut sending = pin!(sending);
         // The answer of the leases after which no other client had written the file.
-        let mut checked: Option<(MaySend, Unchanged<'_>)> = None;
+        let mut allowed = MaySend::Now;
         loop {
-            let allowed = checked.as_ref().map_or(MaySend::Now, |(answer, _)| *answer);
             // Before each step, because the process can be suspended at any time.
             let step = future::poll_fn(|context| match self.ctx.leases().may_send(written) {
                 answer if answer == allowed => sending.as_mut().poll(context).map(Ok),
@@ -80,10 +53,10 @@ impl Writes {
                 Err(answer @ MaySend::IfUnchanged { since_ns, .. }) => {
                     // The start of the cut is inexact, and can lie before such a change.
                     let since_ns = since_ns.max(seen_ns);
-                    let unchanged = Box::pin(self.check_unchanged(file, since_ns)).await?;
-                    checked = Some((answer, unchanged));
+                    Box::pin(self.check_unchanged(file, since_ns)).await?;
+                    allowed = answer;
                 }
-                Err(MaySend::Now) => checked = None,
+                Err(MaySend::Now) => allowed = MaySend::Now,
                 Err(MaySend::Later) => {
                     // Without a key, no term will come.
                     let is_unlisted = self.ctx.client.meta.is_unlisted();
@@ -104,24 +77,10 @@ impl Writes {
         &self,
         file: &OpenFile,
         since_ns: u64,
-    ) -> Result<Unchanged<'_>, Status> {
+    ) -> Result<(), Status> {
         let inode = file.inode;
-        let mut unchanged = Unchanged {
-            sessions: &self.sessions,
-            inode,
-            session: None,
-        };
         let is_unchanged = if self.ctx.env().makes_mistake(Mistake::SendOldData) {
             Ok(true)
-        } else if file.had_write_lease.load(Ordering::Relaxed) {
-            let session = self.ctx.new_session();
-            unchanged.session = Some(self.ctx.keep_session(inode, session));
-            let request = ReclaimRequest {
-                inode,
-                session,
-                since_ns,
-            };
-            self.ctx.until_answered::<Reclaim>(&request).await
         } else {
             let request = InodeRequest { inode };
             let found = self.ctx.until_answered::<GetAttr>(&request).await;
@@ -130,11 +89,11 @@ impl Writes {
         let is_removed = matches!(&is_unchanged, Err(status) if status.code == StatusCode::Stale);
         if is_removed || !is_unchanged? {
             let message = format!(
-                "data of inode {inode} had to wait, because this client was suspended or could not reach the cluster; another one writes the file, or has written or removed it meanwhile, so the older data is discarded"
+                "data of inode {inode} had to wait, because this client was suspended or could not reach the cluster; another one has written or removed it meanwhile, so the older data is discarded"
             );
             return Err(Status::new(StatusCode::DataLost, message));
         }
-        Ok(unchanged)
+        Ok(())
     }
 
     /// Both times for `while_current` of bytes that the page cache writes back from a mapping now.
@@ -163,7 +122,7 @@ impl Writes {
         sending: impl Future<Output = Result<(), Status>>,
     ) -> Result<(), Status> {
         let was_locked = file.was_locked.load(Ordering::Relaxed);
-        if !was_locked && !self.ctx.lock_table.has(file.inode) {
+        if !was_locked && !self.lock_requests.table.has(file.inode) {
             return sending.await;
         }
         let check = || {
@@ -181,12 +140,12 @@ impl Writes {
         file: &OpenFile,
         writing: impl Future<Output = Result<T, Status>> + Unpin,
     ) -> Result<T, Status> {
-        let Some(losses) = self.ctx.lock_table.losses(file.inode) else {
+        let Some(losses) = self.lock_requests.table.losses(file.inode) else {
             return writing.await;
         };
         if self
-            .ctx
-            .lock_table
+            .lock_requests
+            .table
             .has_lost(file.inode, || self.ctx.losses())
         {
             return Err(lock_has_ended(file));
@@ -208,7 +167,7 @@ impl Writes {
         offset: u64,
         data: Payload,
     ) -> Result<(), Status> {
-        let (mut written_again, seen_ns) = (None, file.seen_ns());
+        let (mut written_again, seen_ns) = (false, file.seen_ns());
         loop {
             let writing = pin!(
                 self.ctx
@@ -224,9 +183,10 @@ impl Writes {
                         u64::try_from(waited.max(SEND_LIMIT).as_nanos()).unwrap_or(u64::MAX),
                     );
                     let since_ns = since_ns.max(seen_ns);
-                    written_again = Some(Box::pin(self.check_unchanged(file, since_ns)).await?);
+                    Box::pin(self.check_unchanged(file, since_ns)).await?;
+                    written_again = true;
                 }
-                written if written_again.is_some() => return written.map_err(Status::unknown),
+                written if written_again => return written.map_err(Status::unknown),
                 written => return written,
             }
         }

@@ -21,12 +21,11 @@ use types::{
 };
 
 use crate::{
-    cache::inode::{InodeState, LeasedContent},
+    cache::inode::InodeState,
     context::layers::Outdated,
     operation,
-    reports::{Urgency, is_forbidden},
+    reports::is_forbidden,
     tables::{
-        just_written::FILE_BYTES_MAX,
         open_file::{OpenFile, Top},
         write_buffer::{Batch, Reason, SegmentId},
     },
@@ -126,7 +125,6 @@ impl Writes {
     /// Sends a batch. Returns when it is on the chains, or when it is given up.
     async fn send_batch(self: &Arc<Self>, file: &Arc<OpenFile>, batch: Batch) {
         let (segment_id, reason) = (batch.segment_id, batch.reason);
-        let before = file.state.get(InodeState::leased_content);
         let sent = match segment_id {
             SegmentId::Segment(_) => {
                 // Pinned here, because each wrapper would hold the future twice.
@@ -142,9 +140,8 @@ impl Writes {
             }
         };
         let is_lost = sent.is_err();
-        match sent {
-            Ok(()) => self.keep_content(file, &batch, before),
-            Err(status) => self.lose(file, &batch, status),
+        if let Err(status) = sent {
+            self.lose(file, &batch, status);
         }
         // The memory is free from here on.
         drop(batch);
@@ -167,33 +164,14 @@ impl Writes {
         }
     }
 
-    /// Keeps a batch for the page cache if it is the whole file, and nothing else has changed the
-    /// file while it was sent.
-    fn keep_content(&self, file: &OpenFile, batch: &Batch, before: Option<LeasedContent>) {
-        if let (SegmentId::Segment(_), [(0, bytes)], Some(content)) = (
-            batch.segment_id,
-            &batch.runs[..],
-            before.map(LeasedContent::next),
-        ) && self.ctx.page_cache.is_some()
-            && bytes.len() <= FILE_BYTES_MAX
-            && bytes.len() as u64 == file.length()
-            && file.state.get(InodeState::leased_content) == Some(content)
-        {
-            self.ctx
-                .just_written
-                .sent(file.inode, content, bytes, self.ctx.env().now());
-        }
-    }
-
     /// Reports the length soon, for other clients that follow the file. One task does this for all
     /// batches of a file.
     async fn report_aged(&self, file: &Arc<OpenFile>) {
         while file.wants_report.load(Ordering::SeqCst)
-            && !file.state.get(InodeState::is_returning_lease)
             && !file.is_reporting.swap(true, Ordering::SeqCst)
         {
             file.wants_report.store(false, Ordering::SeqCst);
-            let reported = self.reports.report_sent(file, Urgency::Background).await;
+            let reported = self.reports.report_sent(file).await;
             file.is_reporting.store(false, Ordering::SeqCst);
             if let Err(status) = reported {
                 tracing::debug!(inode = file.inode.0, %status, "the length is reported later");
@@ -217,7 +195,7 @@ impl Writes {
                 .saturating_duration_since(batch.written);
             // This is a new update. The earlier one may have run, and another client may have
             // written the same bytes after it.
-            let _unchanged = if age >= SEND_LIMIT {
+            if age >= SEND_LIMIT {
                 let age_ns = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
                 let since_ns = self
                     .ctx
@@ -226,10 +204,8 @@ impl Writes {
                     .0
                     .saturating_sub(age_ns)
                     .max(batch.seen_ns);
-                Some(Box::pin(self.check_unchanged(file, since_ns)).await?)
-            } else {
-                None
-            };
+                Box::pin(self.check_unchanged(file, since_ns)).await?;
+            }
             let deadline = self.ctx.env().now() + SEND_LIMIT;
             let storage = self.ctx.client.storage.until(deadline);
             let (mut ends, mut again) = (Vec::new(), Vec::new());

@@ -3,15 +3,13 @@
 //!
 //! The kernel must never see a length from before a write that it knows to be acknowledged: it
 //! would cut its cache. So the attributes of a file that is written here are returned only after
-//! the writes have been reported (`settled`, `shown`), or with what the write lease lets this
-//! client say (`cache::inode`).
+//! the writes have been reported (`settled`, `shown`), or with these writes added to
+//! the attributes under a lease (`cache::inode`).
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use common::{backoff::Backoff, env::Mistake};
+use futures::future::BoxFuture;
 use types::{
     id::InodeId,
     inode::Inode,
@@ -21,19 +19,14 @@ use types::{
 };
 
 use crate::{
-    cache::inode::InodeState,
     operation,
-    reports::{Urgency, is_forbidden},
+    reports::{REPORT_PAUSE_MAX, REPORT_PAUSE_MIN, is_forbidden},
     tables::{handles::FileHandle, open_file::OpenFile},
     write::Writes,
 };
 
 /// How long `stat` waits until buffered data is on the chains.
 const SHOWN_WAIT: Duration = Duration::from_millis(500);
-
-/// The pauses between reports of a length for which the release of a lock waits.
-const REPORT_PAUSE_MIN: Duration = Duration::from_millis(100);
-pub(crate) const REPORT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 impl Writes {
     /// Waits without a time limit until other clients can see everything that was written to a
@@ -46,13 +39,7 @@ impl Writes {
         loop {
             self.written_back(file).await;
             // If the file was removed, there is nothing to report.
-            if self
-                .reports
-                .report_sent(file, Urgency::Awaited)
-                .await
-                .is_ok()
-                || !file.has_unreported()
-            {
+            if self.reports.report_sent(file).await.is_ok() || !file.has_unreported() {
                 return;
             }
             if self.ctx.check_connected().is_err() {
@@ -62,13 +49,18 @@ impl Writes {
         }
     }
 
+    /// Like `until_visible`, also for what the previous process has left.
+    pub(crate) async fn until_all_visible(self: &Arc<Self>, file: &Arc<OpenFile>) {
+        drop(file.resuming.read().await);
+        if file.is_dirty() {
+            // In a box, because there can be many files.
+            Box::pin(self.until_visible(file)).await;
+        }
+    }
+
     /// Makes what was written to a file visible to other clients before it gets another name.
     /// Programs replace a file by renaming a new one. Returns why data of the file is lost, if no
     /// program has been told by an fsync.
-    ///
-    /// Unless the caller `waits`, nothing is sent if only this client uses the file: as after a
-    /// close, the metadata server asks for it when another client wants to use the file
-    /// (protocol LE10).
     ///
     /// # Errors
     /// As `write_back`.
@@ -77,7 +69,6 @@ impl Writes {
         identity: &Identity,
         parent: InodeId,
         name: &[u8],
-        waits: bool,
     ) -> Result<Option<Status>, Status> {
         let is_quiet = !self.ctx.files.are_dirty() && self.ctx.errors.is_empty();
         if is_quiet && !self.ctx.resuming.is_active() {
@@ -89,23 +80,9 @@ impl Writes {
         };
         if let Some(file) = self.ctx.files.get(inode) {
             drop(operation::wait(self.ctx.env(), file.resuming.read()).await?);
-            if waits || !file.has_write_lease(self.ctx.leases()) {
-                self.report_writes(&file).await?;
-            } else {
-                file.had_write_lease.store(true, Ordering::Relaxed);
-            }
+            self.report_writes(&file).await?;
         }
         Ok(self.ctx.errors.unseen(inode))
-    }
-
-    /// Reports the writes of a file that was closed without waiting for that.
-    pub(crate) async fn settle_closed(self: &Arc<Self>, inode: InodeId) -> Result<(), Status> {
-        match self.ctx.files.get(inode) {
-            Some(file) if file.owes_report.swap(false, Ordering::SeqCst) => {
-                self.report_writes(&file).await
-            }
-            _ => Ok(()),
-        }
     }
 
     /// The attributes of an open file, including everything that was written here.
@@ -125,11 +102,6 @@ impl Writes {
         identity: &Identity,
         file: &Arc<OpenFile>,
     ) -> Result<Inode, Status> {
-        if file.has_write_lease(self.ctx.leases()) && file.state.get(InodeState::needs_refresh) {
-            // For example after a rename. A report would wait for the data and for a commit.
-            let _exchange = self.ctx.lock_exchange(file).await?;
-            self.ctx.fetch(identity, file).await?;
-        }
         if let Some((inode, _)) = file.own_attributes(self.ctx.leases()) {
             return Ok(inode);
         }
@@ -190,10 +162,7 @@ impl Writes {
         file: &Arc<OpenFile>,
     ) -> Result<(), Status> {
         self.write_back(file).await?;
-        if file.has_unreported() {
-            let _exchange = self.ctx.lock_exchange(file).await?;
-            self.reports.report(file, Urgency::Awaited).await?;
-        }
+        self.reports.report_sent(file).await?;
         // Checked last: this call may have waited for a report in the background, and that report
         // found the file lost.
         file.check_kept()
@@ -216,23 +185,14 @@ impl Writes {
         self.write_back(file).await?;
         self.ctx.errors.synced(file.inode, &handle.errors)?;
         self.report_durably(handle).await?;
-        self.ctx.commit_edits(&|_, _| true).await?;
         // A report may have found that edits are lost.
         self.ctx.errors.synced(file.inode, &handle.errors)
     }
 
     async fn report_durably(&self, handle: &FileHandle) -> Result<(), Status> {
         let file = &handle.file;
-        // A report needs a session, and that of the handle may have ended early.
-        // A file that has become immutable gets none, and all that was written before is reported.
-        let is_frozen = file.check_flags(true).is_err() && !file.is_dirty();
-        let _writing = if handle.can_write && !is_frozen {
-            Some(self.sessions.writing(handle).await?)
-        } else {
-            None
-        };
         let _exchange = self.ctx.lock_exchange(file).await?;
-        let reported = match self.reports.report(file, Urgency::Fsync).await {
+        let reported = match self.reports.report_for_fsync(file).await {
             Err(status) if concerns_others(handle, &status) => Ok(None),
             reported => reported,
         };
@@ -241,6 +201,16 @@ impl Writes {
         }
         file.check_kept()?;
         self.reports.sync_inode(&handle.identity, file.inode).await
+    }
+}
+
+impl crate::locks::BufferedData for Arc<Writes> {
+    fn write_back<'a>(&'a self, file: &'a Arc<OpenFile>) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(Writes::write_back(self, file))
+    }
+
+    fn until_visible<'a>(&'a self, file: &'a Arc<OpenFile>) -> BoxFuture<'a, ()> {
+        Box::pin(Writes::until_visible(self, file))
     }
 }
 

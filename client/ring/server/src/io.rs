@@ -161,7 +161,7 @@ pub(crate) struct SingleIo {
     pub(crate) kind: Arc<Kind>,
     pub(crate) io: Io,
     /// For a write.
-    pub(crate) _locks: Option<files::RingWrite>,
+    pub(crate) _locks: Option<files::WorkGuard>,
 }
 
 impl SingleIo {

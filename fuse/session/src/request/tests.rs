@@ -126,10 +126,7 @@ fn operations_on_open_files_have_their_handle_and_range() {
     };
     let data = b"data";
     check("WRITE", 3, &Operation::Write { arguments, data });
-    let sync = Operation::FSync {
-        handle: 1,
-        only_data: false,
-    };
+    let sync = Operation::FSync { handle: 1 };
     check("FSYNC", 3, &sync);
     check("RELEASE", 3, &Operation::Release { handle: 1 });
     check("RELEASEDIR", 2, &Operation::ReleaseDir { handle: 1 });

@@ -52,18 +52,16 @@ pub enum Mistake {
     /// A removal that has waited for long does not ask again which clients have the file open
     /// (LE5).
     AskOnce,
-    /// A file is used although another client has its write lease (LE10).
-    SkipRecall,
-    /// A client gives back a write lease, or the right to manage locks, before others can see what
-    /// it has written (LE9, LE10).
+    /// A close returns before the data and the length are stored (CL11).
+    CloseEarly,
+    /// A client gives back the right to manage locks before others can see what
+    /// it has written (LE9).
     ReturnEarly,
     /// A new metadata server does not wait for the terms of the previous one (LE7).
     ForgetTerms,
     /// A client releases a lock before others can see what it has written (N9).
     UnlockEarly,
-    /// A write lease ends when others have waited for it for 5 s (DU1).
-    EndLeaseEarly,
-    /// A client that was cut off does not check whether others have written since (DU3).
+    /// A client that was cut off does not check whether others have written since (LE12).
     SendOldData,
     /// The metadata server answers before it has synced a commit (DU7).
     SyncLater,
@@ -101,18 +99,6 @@ pub enum Mistake {
     RenewWhenRetired,
     /// The record of a server is removed while its clients have terms (MS8).
     RemoveRecordEarly,
-    /// A write lease is given although another server has marked the file (MS9).
-    LendDespiteMarks,
-    /// The grant of a write lease does not conflict with a new mark (MS9).
-    LendWithoutConflict,
-    /// A write lease is given although its recall has already arrived (MS9).
-    LendAfterRecall,
-    /// A file is not read again after the recall of its write lease at another server (MS9).
-    SkipSecondRead,
-    /// A recall overlooks the write leases of clients that have changed their server (MS9).
-    ForgetMovedLeases,
-    /// A write lease ends as soon as the server that gave it is retired (MS9).
-    EndLeaseOfRetired,
 
     // The namespace on the chains.
     /// An entry is written although the log does not end there (NL4).
@@ -147,9 +133,6 @@ pub enum Mistake {
     CopyUpAgain,
     /// A truncate leaves the limits of frozen layers as they are (LY7).
     CutOnlyTop,
-    /// A file is frozen without a recall of its write lease, so the snapshot lacks data of a closed
-    /// file (LY5).
-    FreezeWithoutRecall,
     /// A client buffers data for a file without a top layer, so a snapshot lacks that data (LY6).
     BufferWithoutTop,
     /// A frozen file gets the length that writers have reported, not that of its chunks (LY5).

@@ -25,13 +25,12 @@ pub const MARGIN: Duration = Duration::from_millis(100);
 /// server has replaced or retired it (protocol MS7 and NL3).
 pub const VALID: Duration = Duration::from_millis(1500);
 
-/// The write leases of a client end when it has been silent for this long (protocol DU1). It closes
-/// files without waiting until the end of its term, and sends their data unchecked for `CUT_OFF`
-/// after that.
+/// A client counts as gone when it has been silent for this long, and its write leases of 0.3.0 end
+/// (protocol MS9 and CL17). It sends data unchecked for `CUT_OFF` after the end of its term.
 pub const SILENCE_LIMIT: Duration = TERM.saturating_add(CUT_OFF).saturating_add(MARGIN);
 
-/// A client gives back a write lease, or the right to manage locks, that it has not used for this
-/// long (protocol LE13).
+/// A client gives back the right to manage locks when it has not used it for this long
+/// (protocol LE13).
 pub const IDLE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Files with neighbouring ids share a lease: those that one client has created at about the same
@@ -81,8 +80,8 @@ pub enum Fact {
     /// The locks of a file. A client that manages them stores them at the server now, because
     /// another client needs one.
     Locks(InodeId),
-    /// The write lease of a file, which the client got when it opened the file with this session.
-    /// It gives the lease back when the server knows of everything that it has written.
+    /// The write lease of a file, which a server of 0.3.0 has granted with this session. The client
+    /// gives it back when the server knows of everything that it has written (protocol CL17).
     Written(InodeId, SessionId),
     /// What a client holds of a file and no longer uses: the sessions of descriptors that programs
     /// have closed, and spare bytes in a quota. The client gives this up, and then sends `Answer`

@@ -5,9 +5,9 @@
 mod attributes;
 mod checks;
 mod data_sets;
+mod edits;
 mod files;
 mod filesets;
-mod journal;
 mod leases;
 mod limits;
 mod names;
@@ -46,6 +46,7 @@ pub use self::{
         ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest,
         PublishCopyRequest, inodes_needed,
     },
+    edits::{EDITS_MAX, ENTRIES_MAX, Edit, EditChange},
     files::{
         CapabilityRequest, CloseRequest, GetLockRequest, JournalEntry, LackingReply,
         LayerCapabilityRequest, LengthReport, ListLackingRequest, LockChange, Loss, OpenRequest,
@@ -57,7 +58,6 @@ pub use self::{
         RestoreAction, RestoreRequest, RestoreStep, SnapshotPage, TrashPage, TrashRestored,
         TrashSelection, TrashWanted,
     },
-    journal::{EDITS_MAX, ENTRIES_MAX, Edit, EditChange},
     leases::{Away, FollowReply, FollowRequest, GiveBackRequest, ReclaimRequest, StillOpen},
     limits::{CacheUse, ReserveRequest, Reserved, SetLimitsRequest, USES_MAX},
     names::{
@@ -156,8 +156,8 @@ methods! { Meta:
     Tell = 92, "meta.tell", TellRequest => Option<Vec<Reader>>, by META;
     /// Ends what a `Tell` or an `Admit` has begun (protocol MS5).
     Done = 93, "meta.done", DoneRequest => (), by META;
-    /// Makes a client of another server give back write leases (protocol MS9). `None` if the client
-    /// has left that server.
+    /// Makes a client of another server give back write leases (protocol CL17). `None` if the
+    /// client has left that server.
     Recall = 94, "meta.recall", RecallRequest => Option<RecallReply>, by META;
     /// Asks clients of another server for locks or spare bytes (protocol MS10). The result is
     /// whether any has answered.
@@ -165,14 +165,13 @@ methods! { Meta:
     /// Lets an operation add to a quota or cache that is nearly full, until `Done` (protocol MS10).
     Admit = 96, "meta.admit", AdmitRequest => crate::limit::Amount, by META;
     /// Gives back a write lease: the server knows of everything that the client has written to the
-    /// file (protocol LE10).
+    /// file (protocol CL17).
     GiveBack = 41, "meta.give_back", GiveBackRequest => (), by CLIENTS;
-    /// Opens a file for writing and gives the client its write lease, so that it can send old data
-    /// (protocol DU3). False if another client has changed the file, or has it open for writing.
-    /// The client ends the session in any case.
+    /// Checks whether a mount of 0.3.0 may send old data (protocol CL17). False if another client
+    /// has changed the file, or has it open for writing.
     Reclaim = 90, "meta.reclaim", ReclaimRequest => bool, by CLIENTS;
-    /// Runs reports and closes of different files in one transaction (protocol JN3). An entry with
-    /// the result `None` has to be sent as a request of its own, which gets its error.
+    /// Reports and closes of a mount of 0.3.0 (protocol CL17). Each result is `None`, so the mount
+    /// sends each entry as a request of its own.
     Batch = 130, "meta.batch", Vec<JournalEntry> => Vec<Option<Inode>>, by CLIENTS;
     /// A capability with all rights that the caller's grant has to the chunks of a file
     /// (protocol AU12). `None` if the caller has no grant.

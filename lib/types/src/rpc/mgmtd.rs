@@ -31,7 +31,9 @@ use crate::{
             AddPrincipalRequest, Keyless, PrincipalList, RecoverAdminRequest, RemovePrincipalReply,
             SetAdmissionRequest, WatchPrincipalsRequest,
         },
-        callers::{ADMINS, ALL, CLIENTS, INVITED, MANAGERS, META, SERVERS, STORAGE, VIEWERS},
+        callers::{
+            ADMINS, ALL, CLIENTS, INVITED, LEVEL_READERS, MANAGERS, META, SERVERS, STORAGE, VIEWERS,
+        },
         methods,
         operator::{
             AddTargetReply, AddTargetRequest, AppendTableRequest, ForceLastServingRequest, Loss,
@@ -173,6 +175,8 @@ methods! { Mgmtd:
     /// Raises the counter by which an older copy of a store in FoundationDB is noticed, and returns
     /// it. It is 0 if the namespace was never there (protocol FD6).
     RaiseStoreCount = 61, "mgmtd.raise_store_count", StoreCount => u64, by META;
+    /// The level of the cluster (protocol OP21).
+    GetLevel = 62, "mgmtd.get_level", () => u16, by LEVEL_READERS;
 }
 
 /// The methods that a follower passes on: those that mounts, metadata servers and movers need.
@@ -189,6 +193,7 @@ pub const PASSED_ON: &[u16] = &[
     RecordNamespace::METHOD,
     RecordStoredNamespace::METHOD,
     RaiseStoreCount::METHOD,
+    GetLevel::METHOD,
     ClaimNode::METHOD,
     SendHeartbeat::METHOD,
     SendReport::METHOD,

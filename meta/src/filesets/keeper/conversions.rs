@@ -21,7 +21,7 @@ use crate::{
         snapshots,
         walk::{self, Visitor},
     },
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store::{
         self,
         filesets::{

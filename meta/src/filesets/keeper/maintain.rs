@@ -8,8 +8,9 @@ use types::{fileset::FilesetId, id::InodeId};
 use super::{Again, Keeper, reclaiming};
 use crate::{
     error::MetaError,
-    filesets::{removal, snapshots, space, view},
-    ops::{Context, resolve},
+    filesets::{removal, snapshots, space},
+    operation::Context,
+    resolve::{self, view},
     rules::schedule::{self, Period},
     store::{
         self,

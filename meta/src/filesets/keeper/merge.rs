@@ -26,10 +26,10 @@ use super::{Again, Keeper};
 use crate::{
     error::MetaError,
     leases::Author,
-    ops::{Context, files::layers::LAYERS_WANTED},
+    operation::Context,
     rules::{
         free_space::TableSpace,
-        merging::{self, Measured},
+        merging::{self, LAYERS_WANTED, Measured},
     },
     store::{
         self,

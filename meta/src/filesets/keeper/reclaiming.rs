@@ -13,7 +13,7 @@ use types::{
 use crate::{
     error::MetaError,
     filesets::{freezer::TRANSACTION_TIME, removal},
-    ops::{Context, batch},
+    operation::{Context, batch},
     service::Namespace,
     store::{
         filesets::{

@@ -11,7 +11,7 @@ use types::{
 use super::counting;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, batch},
+    operation::{Context, Operation, batch},
     store::limit::{self, Counter, LimitMember},
 };
 
@@ -55,7 +55,7 @@ async fn note(
     used: &CacheUse,
 ) -> Result<(), MetaError> {
     if inode.is_cached() {
-        return crate::ops::data_sets::describe_objects::note_use(txn, ctx, inode).await;
+        return crate::store::object::note_file_use(txn, inode, ctx.now_ns).await;
     }
     let old = limit::load_member(txn, inode).await?;
     let Some(id) = old.cache.map(LimitId::cache) else {

@@ -16,7 +16,7 @@ use super::counting;
 use crate::{
     error::MetaError,
     filesets::walk::{self, Visitor},
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store::{
         self,
         filesets::{

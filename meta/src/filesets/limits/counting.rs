@@ -1,6 +1,6 @@
 //! What other operations do for quotas and cache directories (protocol QU1, QU2, TR6). `naming` and
-//! `resizing` call these functions, and so does `unlink::drop_link`. They read nothing if neither
-//! the inode nor its directory is counted.
+//! `resizing` call these functions, and so does `unlinking::drop_link`. They read nothing if
+//! neither the inode nor its directory is counted.
 
 use kv::{ReadMode, Transaction};
 use types::{
@@ -11,10 +11,11 @@ use types::{
     limit::{Amount, LimitId, LimitKind},
 };
 
-use super::limiters::Growth;
+use crate::limiters::Growth;
 use crate::{
     error::{Border, MetaError, Need},
-    ops::{Context, resolve},
+    operation::Context,
+    resolve,
     store::{
         self,
         filesets::work::{self, Work},

@@ -10,10 +10,11 @@ use types::{
     rpc::meta::{Reserve, ReserveRequest, Reserved, Unreserve},
 };
 
-use super::{counting, limiters::Growth};
+use super::counting;
+use crate::limiters::Growth;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store::{
         self,
         limit::{self, LimitMember},

@@ -16,7 +16,8 @@ use super::{count, counting};
 use crate::{
     error::MetaError,
     filesets::{membership, policies},
-    ops::{Context, Operation, batch, resolve},
+    operation::{Context, Operation, batch},
+    resolve,
     rules::permission,
     store::{
         self,

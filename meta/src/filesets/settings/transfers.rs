@@ -10,7 +10,7 @@ use types::{
 use crate::{
     error::MetaError,
     filesets::{settings, snapshots},
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     rules::permission,
     store::filesets::fileset,
 };

@@ -1,7 +1,7 @@
 //! What a transaction does for the clients of other servers (protocol MS3, MS4 and MS9).
 //!
-//! It reads the marks of a unit together with the unit's first key, and the sessions of a file
-//! together with its inode. So neither costs a round trip.
+//! It reads the marks of a unit together with the unit's first key, and below level 2 the sessions
+//! of a file together with its inode. So neither costs a round trip.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,8 +45,8 @@ pub(super) struct Elsewhere {
     /// The inodes whose sessions need not be read: directories, and neighbourhoods without
     /// sessions.
     quiet: Arc<BTreeSet<InodeId>>,
-    /// The inodes that were read, each with whether other clients have it open for writing.
-    read: BTreeMap<InodeId, bool>,
+    /// The inodes that were read.
+    read: BTreeSet<InodeId>,
     /// The other clients that are the only writers of files.
     writers: BTreeMap<ClientId, Vec<InodeId>>,
 }
@@ -87,7 +87,7 @@ impl LeasedTransaction {
             .iter()
             .filter_map(|key| inode_of(inode::PREFIX, key));
         let files =
-            files.filter(|file| !shared.quiet.contains(file) && !shared.read.contains_key(file));
+            files.filter(|file| !shared.quiet.contains(file) && !shared.read.contains(file));
         let mut neighbourhoods: BTreeMap<KeyRange, Vec<InodeId>> = BTreeMap::new();
         files.for_each(|file| {
             neighbourhoods
@@ -100,7 +100,7 @@ impl LeasedTransaction {
             let units = directories.into_iter().map(Unit::Directory).chain(groups);
             reads.ranges.extend(units.map(mark::range));
         }
-        if author.is_none() {
+        if self.scope.recaller.is_none() {
             return self.inner.prefetch(reads).await;
         }
         let (many, few): (Vec<_>, Vec<_>) = neighbourhoods
@@ -139,24 +139,21 @@ impl LeasedTransaction {
         mode: ReadMode,
     ) -> Result<Option<Bytes>, KvError> {
         let Some(inode) =
-            inode_of(inode::PREFIX, key).filter(|it| !self.shared().read.contains_key(it))
+            inode_of(inode::PREFIX, key).filter(|it| !self.shared().read.contains(it))
         else {
             return self.inner.get(key, mode).await;
         };
         let mut sessions = Vec::new();
         if !self.shared().quiet.contains(&inode) {
             self.prefetch_shared(vec![key.to_vec()].into()).await?;
-            if self.scope.author.is_some() {
+            if self.scope.recaller.is_some() {
                 sessions = session::list(&mut *self.inner, inode, ReadMode::Snapshot)
                     .await
                     .map_err(as_kv)?;
             }
         }
         let client = self.scope.author.map(|author| author.client);
-        let has_others = sessions
-            .iter()
-            .any(|session| Some(session.client) != client);
-        self.shared().read.insert(inode, has_others);
+        self.shared().read.insert(inode);
         if let Some(writer) =
             session::only_writer_among(&sessions).filter(|writer| Some(*writer) != client)
         {
@@ -217,10 +214,7 @@ impl LeasedTransaction {
         let was_written = replies
             .iter()
             .any(|reply| reply.is_none_or(|it| it.was_written));
-        if was_written
-            && !self.scope.leases.env.makes_mistake(Mistake::SkipSecondRead)
-            && self.was_written(wait)
-        {
+        if was_written && self.was_written(wait) {
             Err(KvError::Conflict)
         } else {
             Ok(())
@@ -267,7 +261,6 @@ impl LeasedTransaction {
                     .extend(facts.iter().copied().cloned());
             }
         }
-        self.claim_opened(own).await?;
         if let Some(author) = self
             .scope
             .author
@@ -285,32 +278,6 @@ impl LeasedTransaction {
             }
         }
         Ok(tells.into_iter().collect())
-    }
-
-    /// Prepares the write lease of an existing file that the author opens. Changes of other clients
-    /// that have not seen the new session conflict. Later ones see it, and ask for the lease.
-    async fn claim_opened(&mut self, own: Option<ProcessId>) -> Result<(), KvError> {
-        let (mut is_alone, env) = (false, self.scope.leases.env.clone());
-        for inode in std::mem::take(&mut self.opened) {
-            if self.shared().read.get(&inode) != Some(&false) {
-                continue;
-            }
-            if !env.makes_mistake(Mistake::LendWithoutConflict) {
-                self.inner.add_read_conflict(session::range(inode));
-                self.inner
-                    .add_write_conflict(KeyRange::single(&inode::key(inode)));
-            }
-            let marked = mark::list(
-                &mut *self.inner,
-                Unit::of_file(inode),
-                ReadMode::Serializable,
-            );
-            let marked = marked.await.map_err(as_kv)?;
-            is_alone = marked.iter().all(|process| Some(*process) == own)
-                || env.makes_mistake(Mistake::LendDespiteMarks);
-        }
-        self.scope.is_alone.store(is_alone, Relaxed);
-        Ok(())
     }
 }
 

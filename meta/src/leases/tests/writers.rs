@@ -1,4 +1,4 @@
-//! Write leases (protocol LE10, DU1 and DU2).
+//! The write leases of 0.3.0 during an upgrade (protocol CL17).
 
 use kv::KvError;
 use types::lease::SILENCE_LIMIT;
@@ -44,18 +44,9 @@ async fn a_write_lease_is_given_back_before_others_see_the_file() {
     let env = Env::seeded(1);
     let leases = LeaseServer::new(&env);
     let mut writer = Client::new(&leases, WRITER).await;
-    let reader = Client::new(&leases, READER).await;
-    let old = Opened {
-        inode: InodeId(301),
-        session: SessionId(2),
-    };
-    // Another client may know a neighbour of the file, and so the file. It cannot know one that
-    // does not exist yet.
-    assert!(reader.reads(&Fact::Inode(InodeId(302))));
-    assert!(!leases.lends_file(WRITER, old, false) && leases.lends_file(WRITER, LEASED, true));
-    assert!(!leases.lends_file(ClientId(9), old, true), "it has no term");
+    assert!(leases.assumes(WRITER, LEASED));
     assert!(leases.has_other_writer(FILE, READER) && !leases.has_other_writer(FILE, WRITER));
-    assert!(!leases.has_other_writer(old.inode, READER));
+    assert!(!leases.has_other_writer(InodeId(301), READER));
 
     let mut opened = pin!(open(&env, &leases));
     assert!(opened.as_mut().now_or_never().is_none());
@@ -76,7 +67,7 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
         inode: InodeId(301),
         session: SessionId(2),
     };
-    assert!(leases.lends_file(WRITER, LEASED, true) && leases.lends_file(WRITER, other, true));
+    assert!(leases.assumes(WRITER, LEASED) && leases.assumes(WRITER, other));
     let requests = async {
         // Listings wait once for each client, and not for each file.
         let begun = env.now();
@@ -91,7 +82,7 @@ async fn the_lease_of_a_client_whose_chains_are_away_does_not_end() {
         assert!(opened.await.is_err());
     };
     while_polling(&mut writer, requests).await;
-    assert!(leases.has_write_lease(WRITER, LEASED) && leases.has_write_lease(WRITER, other));
+    assert!(leases.has_other_writer(FILE, READER) && leases.has_other_writer(other.inode, READER));
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,7 +93,7 @@ async fn the_lease_of_a_silent_client_ends_only_when_the_client_will_check_its_d
         let mut writer = Client::new(&leases, WRITER).await;
         let begun = env.now();
         writer.poll().await;
-        assert!(leases.lends_file(WRITER, LEASED, true));
+        assert!(leases.assumes(WRITER, LEASED));
         let opened = env.timeout_at(begun + pause, open(&env, &leases)).await;
         assert_eq!(opened.is_ok(), pause > SILENCE_LIMIT, "{pause:?}");
         assert!(env.now() - begun <= SILENCE_LIMIT + CHECK_EVERY);
@@ -122,7 +113,7 @@ async fn a_server_that_was_suspended_gives_writers_time_to_come_back() {
     let env = Env::seeded(1);
     let leases = LeaseServer::new(&env);
     let _writer = Client::new(&leases, WRITER).await;
-    assert!(leases.lends_file(WRITER, LEASED, true));
+    assert!(leases.assumes(WRITER, LEASED));
     env.sleep(SILENCE_LIMIT * 2).await;
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_err());
     assert!(env.timeout(TERM, open(&env, &leases)).await.is_ok());
@@ -178,4 +169,13 @@ async fn a_new_server_waits_as_long_for_a_silent_client_as_its_predecessor() {
     open(&env, &leases).await;
     assert!((SILENCE_LIMIT..=SILENCE_LIMIT + CHECK_EVERY).contains(&(env.now() - begun)));
     assert!(!leases.has_earlier(READER));
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_level_2_a_new_server_assumes_no_lease() {
+    let leases = LeaseServer::new(&Env::seeded(1));
+    leases.succeed(vec![WRITER]);
+    assert!(leases.has_other_writer(FILE, READER));
+    leases.end_recalls();
+    assert!(!leases.has_other_writer(FILE, READER));
 }

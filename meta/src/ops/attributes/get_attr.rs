@@ -10,7 +10,8 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, shown},
+    operation::{Context, Operation},
+    ops::shown,
     store,
 };
 

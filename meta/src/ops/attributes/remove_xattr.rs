@@ -6,8 +6,9 @@ use types::rpc::meta::{RemoveXattr, XattrRequest};
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, acl},
-    rules::{permission, permission::Access},
+    operation::{Context, Operation},
+    ops::acl,
+    rules::permission::{self, Access},
     store,
 };
 

@@ -19,8 +19,8 @@ use types::{
 use crate::{
     error::{MetaError, Need},
     filesets::writers,
+    operation::{Context, Operation},
     ops::{
-        Context, Operation,
         files::open,
         resizing::{self, Resize},
     },
@@ -85,7 +85,7 @@ impl Operation for SetAttr {
             open::check_not_running(txn, ctx, &inode).await?;
             let before = inode.clone();
             set_length(txn, ctx, &mut inode, wanted).await?;
-            if open::check_not_truncating(&inode).is_err() {
+            if store::inode::check_not_truncating(&inode).is_err() {
                 writers::enter(txn, ctx, &inode).await?;
             }
             resizing::store(txn, ctx, &before, &inode, Resize::Truncate).await?;
@@ -147,9 +147,15 @@ async fn set_flags(
     }
     if !inode.flags.contains(flags) {
         // Their writes go to the chains, where nothing would stop them.
-        let (client, mode) = (ctx.caller.client, ReadMode::Serializable);
-        let writers = store::session::elsewhere(txn, inode.id, client, false, mode).await?;
-        if !writers.is_empty() {
+        if ctx
+            .is_written(
+                txn,
+                inode.id,
+                Some(ctx.caller.client),
+                ReadMode::Serializable,
+            )
+            .await?
+        {
             return Err(MetaError::ProgramWritten { inode: inode.id });
         }
     }

@@ -6,7 +6,8 @@ use types::rpc::meta::{SetXattr, SetXattrRequest};
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, acl},
+    operation::{Context, Operation},
+    ops::acl,
     rules::permission::{self, Access},
     store,
 };

@@ -10,8 +10,8 @@ use types::{
 
 use crate::{
     error::MetaError,
+    operation::{Context, Operation},
     ops::{
-        Context, Operation,
         files::close::{Count, content_of, take_asked},
         resizing::{self, Resize},
         shown,

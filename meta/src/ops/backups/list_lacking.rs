@@ -6,7 +6,7 @@ use types::rpc::meta::{LackingReply, ListLacking, ListLackingRequest};
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store,
 };
 

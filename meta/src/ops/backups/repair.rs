@@ -11,7 +11,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store::{self, limit::Counter},
 };
 

@@ -16,8 +16,10 @@ use types::{
 use super::import_objects::directory_mode;
 use crate::{
     error::MetaError,
-    filesets::policies,
-    ops::{Context, Operation, check_superuser, new_inode, resolve},
+    filesets::{naming::new_inode, policies},
+    operation::{Context, Operation},
+    ops::check_superuser,
+    resolve,
     rules::permission::{self, Ownership, RIGHTS_MASK},
     store,
 };

@@ -11,8 +11,9 @@ use types::{
 
 use crate::{
     error::MetaError,
-    filesets::limits::counting,
-    ops::{Context, Operation, check_superuser, naming},
+    filesets::{limits::counting, naming},
+    operation::{Context, Operation},
+    ops::check_superuser,
     store,
 };
 

@@ -10,7 +10,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store,
 };
 

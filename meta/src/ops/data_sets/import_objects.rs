@@ -32,8 +32,12 @@ use types::{
 use super::removals::{is_uploaded, note_time, require_present};
 use crate::{
     error::{MetaError, Need},
-    filesets::removal::Removed,
-    ops::{Context, Operation, check_superuser, names::unlink, naming},
+    filesets::{
+        naming::{self, unlinking},
+        removal::Removed,
+    },
+    operation::{Context, Operation},
+    ops::check_superuser,
     store,
 };
 
@@ -294,9 +298,15 @@ impl<'a> Import<'a> {
                 if self.applies {
                     self.removed_bytes += present.length() * u64::from(is_ours);
                     let name = Name::new(parent, name.as_bytes());
-                    let _held =
-                        unlink::drop_link(txn, self.ctx, present, name, None, Removed::Temporary)
-                            .await?;
+                    let _held = unlinking::drop_link(
+                        txn,
+                        self.ctx,
+                        present,
+                        name,
+                        None,
+                        Removed::Temporary,
+                    )
+                    .await?;
                 }
             }
             if self.applies {
@@ -494,7 +504,7 @@ pub(crate) async fn remove_file(
         let name = last_name(key).as_bytes();
         store::dentry::clear_unsaved(txn, file.parent, name);
         store::directory_times::raise(txn, file.parent, ctx.now_ns);
-        let _held = unlink::drop_link(
+        let _held = unlinking::drop_link(
             txn,
             ctx,
             inode,

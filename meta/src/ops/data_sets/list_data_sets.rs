@@ -9,7 +9,8 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, check_superuser},
+    operation::{Context, Operation},
+    ops::check_superuser,
     store,
 };
 

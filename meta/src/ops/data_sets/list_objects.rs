@@ -6,9 +6,9 @@ use types::rpc::meta::{LISTED_MAX, ListObjects, ListObjectsReply, ListObjectsReq
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, check_superuser},
-    store,
-    store::object::Which,
+    operation::{Context, Operation},
+    ops::check_superuser,
+    store::{self, object::Which},
 };
 
 #[async_trait]

@@ -18,9 +18,13 @@ use super::{
 };
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, check_superuser, names::rmdir},
-    store,
-    store::object::{Keyed, Which},
+    filesets::naming::unlinking,
+    operation::{Context, Operation},
+    ops::check_superuser,
+    store::{
+        self,
+        object::{Keyed, Which},
+    },
 };
 
 /// How many files one transaction removes.
@@ -260,5 +264,5 @@ async fn end(
         store::directory_times::raise(txn, parent, ctx.now_ns);
         store::subdirectories::count(txn, parent, -1);
     }
-    rmdir::remove_empty(txn, ctx, &inode).await
+    unlinking::remove_empty(txn, ctx, &inode).await
 }

@@ -8,10 +8,11 @@ use types::{
     upload::FileVersion,
 };
 
-use super::describe_objects::locate;
+use crate::store::object::locate;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, check_superuser},
+    operation::{Context, Operation},
+    ops::check_superuser,
     store,
 };
 

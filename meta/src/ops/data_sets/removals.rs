@@ -18,7 +18,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     rules::permission::{self, Access},
     store,
 };

@@ -19,7 +19,9 @@ use super::add_data_set::check_url;
 use crate::{
     error::MetaError,
     filesets::policies,
-    ops::{Context, Operation, check_superuser, resolve},
+    operation::{Context, Operation},
+    ops::check_superuser,
+    resolve,
     rules::permission,
     store,
 };

@@ -22,9 +22,9 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
-    filesets::writers,
+    filesets::{naming::unlinking, writers},
+    operation::{AskedChains, Context, Operation},
     ops::{
-        AskedChains, Context, Operation,
         resizing::{self, Resize},
         shown,
     },
@@ -185,7 +185,7 @@ pub async fn end(
                 store::session::unreported::clear(txn, inode.id);
                 // Readers on other clients may keep the file.
                 resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
-                ctx.discard(txn, &inode).await?;
+                unlinking::discard(txn, ctx, &inode).await?;
                 return Ok(inode);
             }
             (true, _) => {

@@ -1,4 +1,4 @@
-//! Changes of attributes that arrive with the report of a file (protocol JN3, JN8).
+//! Changes of attributes that arrive with the report of a file (protocol CL14).
 
 use kv::{ReadMode, Transaction};
 use types::{
@@ -10,13 +10,13 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::Context,
+    operation::Context,
     rules::grant::{self, Use},
     store,
 };
 
 /// Makes the edits that have not run yet. A refusal is no error, because the report still counts.
-/// The client sees it in the reply, and tells its programs.
+/// The client sees it in the reply, and sends them as ordinary requests.
 pub(super) async fn run(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -38,7 +38,7 @@ pub(super) async fn run(
         if !edit.is_next(&file) {
             continue;
         }
-        // Others cannot write before the lease has ended by silence (protocol DU1).
+        // A client that was cut off must not set the time of what others have written since.
         let silent_ns = edit
             .at_ns
             .saturating_add(CUT_OFF.as_secs() / 2 * 1_000_000_000);

@@ -12,10 +12,11 @@ use types::{
     rpc::meta::{GetWriters, InodeRequest},
 };
 
-use super::open::{check_not_truncating, check_whole};
+use super::open::check_whole;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, shown},
+    operation::{Context, Operation},
+    ops::shown,
     store,
 };
 
@@ -37,7 +38,7 @@ impl Operation for GetWriters {
         request: &InodeRequest,
     ) -> Result<(Inode, bool), MetaError> {
         let inode = store::inode::require(txn, request.inode, ReadMode::Snapshot).await?;
-        check_not_truncating(&inode)?;
+        store::inode::check_not_truncating(&inode)?;
         check_whole(txn, &inode).await?;
         let (client, mode) = (ctx.caller.client, ReadMode::Snapshot);
         let writers = store::session::elsewhere(txn, inode.id, client, false, mode).await?;

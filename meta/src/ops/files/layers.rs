@@ -18,20 +18,20 @@ use super::open;
 use crate::{
     error::{MetaError, Need},
     filesets::{copies, limits::counting, membership, writers},
+    operation::{Context, Operation, Reading},
     ops::{
-        Context, Operation, Reading,
         resizing::{self, Resize},
         shown,
     },
-    rules::permission::{self, Access},
+    rules::{
+        merging::LAYERS_WANTED,
+        permission::{self, Access},
+    },
     store::{
         self,
         filesets::{references, tasks::Task},
     },
 };
-
-/// A file with more frozen layers is queued for a merge (protocol RW1).
-pub const LAYERS_WANTED: usize = 8;
 
 #[async_trait]
 impl Operation for Thaw {
@@ -56,7 +56,7 @@ impl Operation for Thaw {
             });
         }
         permission::check_write(ctx.identity(), &file)?;
-        open::check_not_truncating(&file)?;
+        store::inode::check_not_truncating(&file)?;
         let mut stack = file.stack();
         stack.lacks_seal &= !ctx.env.makes_mistake(Mistake::NoLateSeal);
         if stack.lacks_seal || stack.top.is_some() && stack.top == request.sealed {
@@ -207,7 +207,7 @@ async fn can_share(
     }
     open::check_whole(txn, source).await?;
     for inode in [source, file] {
-        open::check_not_truncating(inode)?;
+        store::inode::check_not_truncating(inode)?;
         let writers = store::session::elsewhere(
             txn,
             inode.id,

@@ -10,17 +10,17 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::{InodeId, SessionId},
-    inode::{FileKind, Inode, InodeData},
+    inode::{FileKind, Inode},
     lease::Fact,
     rpc::meta::{Open, OpenRequest, Reclaim, ReclaimRequest, Run, RunRequest},
     session::FileSession,
 };
 
 use crate::{
-    error::{MetaError, Need},
+    error::MetaError,
     filesets::writers,
-    leases::Opened,
-    ops::{Context, Operation, Reading, shown},
+    operation::{Context, Operation, Reading},
+    ops::shown,
     rules::permission::{self, Access},
     store,
 };
@@ -41,11 +41,8 @@ impl Operation for Open {
         vec![Fact::attributes(inode)]
     }
 
-    fn written(request: &OpenRequest, inode: &Inode) -> Option<Opened> {
-        Some(Opened {
-            inode: inode.id,
-            session: request.session?,
-        })
+    fn opens_for_writing(request: &OpenRequest) -> bool {
+        request.session.is_some()
     }
 
     fn files(inode: &Inode) -> Vec<&Inode> {
@@ -130,22 +127,23 @@ impl Operation for Run {
             return Ok(inode);
         }
         // Not read with conflict, because many clients may start the same program at the same time.
-        let mode = ReadMode::Snapshot;
-        let writing =
-            store::session::elsewhere(txn, inode.id, ctx.caller.client, false, mode).await?;
-        if !writing.is_empty() {
+        if ctx
+            .is_written(txn, inode.id, Some(ctx.caller.client), ReadMode::Snapshot)
+            .await?
+        {
             return Err(MetaError::ProgramWritten { inode: inode.id });
         }
         check_not_foreign(txn, ctx, inode.id, request.session).await?;
         let session = FileSession {
             runs: true,
-            ..new_session(ctx, inode.id, request.session)
+            ..ctx.new_session(inode.id, request.session)
         };
         store::session::store(txn, &session);
         shown(txn, inode).await
     }
 }
 
+/// The check of old data that a mount of 0.3.0 sends (protocol CL17). It gets no lease.
 #[async_trait]
 impl Operation for Reclaim {
     const RECORDED: bool = false;
@@ -159,16 +157,7 @@ impl Operation for Reclaim {
         let (client, mode) = (ctx.caller.client, ReadMode::Serializable);
         let inode = store::inode::require(txn, request.inode, mode).await?;
         let writers = store::session::elsewhere(txn, inode.id, client, false, mode).await?;
-        if !writers.is_empty() || inode.was_written_by_others(client, request.since_ns) {
-            return Ok(false);
-        }
-        let open = OpenRequest {
-            inode: inode.id,
-            read: false,
-            session: Some(request.session),
-        };
-        Open::run(txn, ctx, &open).await?;
-        Ok(true)
+        Ok(writers.is_empty() && !inode.was_written_by_others(client, request.since_ns))
     }
 }
 
@@ -217,25 +206,14 @@ pub(crate) async fn begin_session(
     inode: &Inode,
     session: SessionId,
 ) -> Result<(), MetaError> {
-    check_not_truncating(inode)?;
+    store::inode::check_not_truncating(inode)?;
     check_not_foreign(txn, ctx, inode.id, session).await?;
-    store_session(txn, ctx, inode.id, session);
+    ctx.store_session(txn, inode.id, session);
     // Without a top, it is entered when it gets one.
     if inode.has_filesets() && inode.stack().top.is_some() {
         Box::pin(writers::enter(txn, ctx, inode)).await?;
     }
     Ok(())
-}
-
-/// Makes the operation run again after an unfinished truncate of the file.
-pub(crate) fn check_not_truncating(inode: &Inode) -> Result<(), MetaError> {
-    match inode.data {
-        InodeData::File {
-            truncating: Some(_),
-            ..
-        } => Err(MetaError::Needs(Need::FinishTruncate(inode.id))),
-        _ => Ok(()),
-    }
 }
 
 /// Refuses a client with a grant that would take over the session of another key (protocol AU9).
@@ -251,25 +229,5 @@ async fn check_not_foreign(
     match store::session::load(txn, inode, id).await? {
         Some(session) if ctx.is_foreign(&session) => Err(MetaError::AccessDenied { inode }),
         _ => Ok(()),
-    }
-}
-
-/// Stores a session of the calling client.
-pub(crate) fn store_session(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    inode: InodeId,
-    id: SessionId,
-) {
-    store::session::store(txn, &new_session(ctx, inode, id));
-}
-
-fn new_session(ctx: &Context<'_>, inode: InodeId, id: SessionId) -> FileSession {
-    FileSession {
-        id,
-        inode,
-        client: ctx.caller.client,
-        opened_ns: ctx.now_ns,
-        runs: false,
     }
 }

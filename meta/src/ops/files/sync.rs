@@ -14,8 +14,8 @@ use super::close::{Count, can_count, note_holes, take_asked};
 use crate::{
     error::MetaError,
     filesets::writers,
+    operation::{Context, Operation},
     ops::{
-        Context, Operation,
         resizing::{self, Resize},
         shown,
     },

@@ -10,7 +10,7 @@ use types::{
 use super::set_lock::in_the_way;
 use crate::{
     error::MetaError,
-    ops::{Context, Operation},
+    operation::{Context, Operation},
     store::lock::LockHolder,
 };
 

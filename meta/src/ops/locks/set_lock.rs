@@ -19,10 +19,9 @@ use types::{
 
 use crate::{
     error::{MetaError, Need},
-    ops::{Context, Operation},
-    rules::{permission, permission::Access},
-    store,
-    store::lock::LockHolder,
+    operation::{Context, Operation},
+    rules::permission::{self, Access},
+    store::{self, lock::LockHolder},
 };
 
 #[async_trait]

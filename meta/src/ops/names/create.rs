@@ -7,7 +7,6 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,
-    id::SessionId,
     inode::{FileKind, Inode, InodeData, WrittenBy},
     layout::Layout,
     lease::Fact,
@@ -17,12 +16,14 @@ use types::{
 
 use crate::{
     error::MetaError,
-    filesets::{limits::reserve, writers},
-    leases::Opened,
-    ops::{
-        Context, Operation, Reading, files::open, naming::Naming, new_inode, new_name, resolve,
-        seen_name, shown,
+    filesets::{
+        limits::reserve,
+        naming::{Naming, new_inode},
+        writers,
     },
+    operation::{Context, Operation, Reading},
+    ops::{files::open, new_name, seen_name, shown},
+    resolve,
     rules::{
         chain_picker,
         permission::{self, Access, Ownership},
@@ -46,15 +47,8 @@ impl Operation for Create {
         seen
     }
 
-    fn session(request: &CreateRequest) -> Option<SessionId> {
-        request.session
-    }
-
-    fn written(request: &CreateRequest, reply: &CreateReply) -> Option<Opened> {
-        Some(Opened {
-            inode: reply.inode.id,
-            session: request.session?,
-        })
+    fn opens_for_writing(request: &CreateRequest) -> bool {
+        request.session.is_some()
     }
 
     fn files(reply: &CreateReply) -> Vec<&Inode> {
@@ -81,7 +75,7 @@ impl Operation for Create {
         let data = new_data(ctx, request, &directory)?;
         let inode = new_inode(ctx, owner, data);
         if let Some(session) = request.session {
-            open::store_session(txn, ctx, inode.id, session);
+            ctx.store_session(txn, inode.id, session);
             writers::enter(txn, ctx, &inode).await?;
         }
         let NewName { inode, directory } =
@@ -117,7 +111,7 @@ async fn without_name(
     };
     let NewName { inode, directory } =
         new_name(txn, ctx, inode, directory, b"", Naming::Create).await?;
-    open::store_session(txn, ctx, inode.id, session);
+    ctx.store_session(txn, inode.id, session);
     Ok(CreateReply {
         reserved: 0,
         inode,

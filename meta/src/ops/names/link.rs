@@ -10,8 +10,10 @@ use types::{
 
 use crate::{
     error::{Border, MetaError},
-    ops::{Context, Operation, naming::Naming, new_name, resolve, seen_name, shown},
-    store,
+    filesets::naming::Naming,
+    operation::{Context, Operation},
+    ops::{new_name, seen_name, shown},
+    resolve, store,
 };
 
 #[async_trait]

@@ -11,8 +11,9 @@ use types::{
 
 use crate::{
     error::MetaError,
-    filesets::view,
-    ops::{Context, Operation, resolve, seen_name, shown},
+    operation::{Context, Operation},
+    ops::{seen_name, shown},
+    resolve::{self, view},
     store,
 };
 

@@ -10,7 +10,10 @@ use types::{
 
 use crate::{
     error::MetaError,
-    ops::{Context, Operation, naming::Naming, new_inode, new_name, resolve, seen_name},
+    filesets::naming::{Naming, new_inode},
+    operation::{Context, Operation},
+    ops::{new_name, seen_name},
+    resolve,
     rules::permission,
     store,
 };

@@ -20,8 +20,8 @@ use types::{
 use crate::{
     error::{MetaError, Need},
     filesets::limits::counting,
-    ops::{Context, Operation, resolve},
-    store,
+    operation::{Context, Operation},
+    resolve, store,
 };
 
 #[async_trait]

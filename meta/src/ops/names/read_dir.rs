@@ -16,8 +16,9 @@ use types::{
 
 use crate::{
     error::MetaError,
-    filesets::view,
-    ops::{Context, Operation, Reading, shown},
+    operation::{Context, Operation, Reading},
+    ops::shown,
+    resolve::view,
     rules::permission::{self, Access},
     store,
 };

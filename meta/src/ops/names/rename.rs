@@ -16,23 +16,21 @@ use types::{
     user::Identity,
 };
 
-use super::{publish::creating, rmdir, unlink};
+use super::publish::creating;
 use crate::{
     error::{Border, MetaError, Need},
-    filesets::{membership, removal::Removed},
-    ops::{
-        Context, Operation,
-        naming::{self, Naming},
-        resolve::{self, Found, NameLookup},
-        seen_change,
+    filesets::{
+        membership,
+        naming::{self, Naming, unlinking},
+        removal::Removed,
+        snapshots,
     },
+    operation::{Context, Operation},
+    ops::seen_change,
+    resolve::{self, DEPTH_MAX, Found, NameLookup},
     rules::permission::{self, Access},
     store,
 };
-
-/// The deepest directory that can be moved into. It limits the length of the walk, and is far more
-/// than a path of PATH_MAX bytes can name.
-pub const DEPTH_MAX: usize = 4096;
 
 #[async_trait]
 impl Operation for Rename {
@@ -218,7 +216,7 @@ async fn replace(
         [true, false] => return Err(MetaError::NotDirectory { inode }),
         [false, true] => return Err(MetaError::IsDirectory { inode }),
         [true, true] => {
-            rmdir::remove_named(
+            snapshots::remove_named(
                 txn,
                 ctx,
                 new.inode,
@@ -230,7 +228,7 @@ async fn replace(
         }
         [false, false] => {
             let name = Name::new(request.new_parent, &request.new_name);
-            unlink::drop_link(
+            unlinking::drop_link(
                 txn,
                 ctx,
                 new.inode,

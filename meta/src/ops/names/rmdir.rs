@@ -6,18 +6,17 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
-    inode::{FileKind, Inode},
+    inode::FileKind,
     lease::Fact,
     rpc::meta::{ChangedNames, NameRequest, Rmdir},
 };
 
 use crate::{
     error::MetaError,
-    filesets::{
-        removal::{self, Removed},
-        snapshots, view,
-    },
-    ops::{Context, Operation, naming, resolve, seen_change},
+    filesets::{naming, removal::Removed, snapshots},
+    operation::{Context, Operation},
+    ops::seen_change,
+    resolve,
     rules::permission,
     store,
 };
@@ -46,7 +45,7 @@ impl Operation for Rmdir {
         if found.inode.kind() != FileKind::Directory {
             return Err(MetaError::NotDirectory { inode });
         }
-        remove_named(
+        snapshots::remove_named(
             txn,
             ctx,
             found.inode,
@@ -61,42 +60,4 @@ impl Operation for Rmdir {
             held: None,
         })
     }
-}
-
-/// Removes an empty directory that is about to lose this name.
-pub(crate) async fn remove_named(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    mut directory: Inode,
-    name: Name<'_>,
-    how: Removed,
-) -> Result<(), MetaError> {
-    view::check_filled(&directory)?;
-    if directory.has_filesets() {
-        Box::pin(snapshots::release_top(txn, ctx, &directory)).await?;
-        directory.nlink = 0;
-        Box::pin(removal::keep_name(txn, ctx, &mut directory, name, how)).await?;
-    }
-    store::subdirectories::count(txn, name.directory, -1);
-    remove_empty(txn, ctx, &directory).await
-}
-
-/// Removes a directory's inode if the directory is empty.
-pub(crate) async fn remove_empty(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    directory: &Inode,
-) -> Result<(), MetaError> {
-    let inode = directory.id;
-    if !store::dentry::is_empty(txn, inode).await? {
-        return Err(MetaError::NotEmpty { inode });
-    }
-    removal::forget(txn, ctx, directory).await?;
-    store::directory_times::clear(txn, inode);
-    store::subdirectories::clear(txn, inode);
-    if directory.data_set == Some(inode) {
-        store::data_set::clear(txn, inode);
-        store::object::clear_all(txn, inode);
-    }
-    Ok(())
 }

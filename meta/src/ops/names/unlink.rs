@@ -5,8 +5,7 @@ use async_trait::async_trait;
 use kv::Transaction;
 use types::{
     dentry::Name,
-    id::InodeId,
-    inode::{FileKind, Inode},
+    inode::FileKind,
     lease::Fact,
     rpc::meta::{ChangedNames, Hold, Unlink, UnlinkRequest},
 };
@@ -14,10 +13,12 @@ use types::{
 use crate::{
     error::MetaError,
     filesets::{
-        limits::counting,
-        removal::{self, Removed},
+        naming::{self, unlinking},
+        removal::Removed,
     },
-    ops::{Context, Operation, files::open, naming, resolve, seen_change},
+    operation::{Context, Operation},
+    ops::seen_change,
+    resolve,
     rules::permission,
     store,
 };
@@ -61,7 +62,7 @@ impl Operation for Unlink {
             return Err(MetaError::IsDirectory { inode });
         }
         naming::remove_name(txn, ctx, &found.directory, name).await?;
-        let held = drop_link(
+        let held = unlinking::drop_link(
             txn,
             ctx,
             found.inode,
@@ -76,40 +77,4 @@ impl Operation for Unlink {
             held,
         })
     }
-}
-
-/// Notes that an inode that is not a directory has lost this name. Returns the inode if `hold`
-/// keeps it.
-pub(crate) async fn drop_link(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    mut inode: Inode,
-    name: Name<'_>,
-    hold: Option<&Hold>,
-    how: Removed,
-) -> Result<Option<InodeId>, MetaError> {
-    inode.nlink = inode.nlink.saturating_sub(1);
-    inode.times.changed(ctx.now_ns);
-    counting::unlinked(txn, &mut inode, name).await?;
-    if inode.has_filesets() {
-        Box::pin(removal::keep_name(txn, ctx, &mut inode, name, how)).await?;
-    }
-    if inode.nlink > 0 {
-        store::inode::store(txn, &inode);
-        return Ok(None);
-    }
-    // The caller may have moved the file elsewhere, without data that a silent client still has.
-    // That client must report it (protocol DU3).
-    inode.written_by(ctx.caller.client, ctx.now_ns);
-    // Only files have sessions, so it is unknown whether another inode is in use.
-    let is_file = inode.kind() == FileKind::File;
-    let hold = hold.filter(|hold| is_file && hold.inodes.contains(&inode.id));
-    if let Some(hold) = hold {
-        open::store_session(txn, ctx, inode.id, hold.session);
-    } else if !is_file || !store::session::any(txn, inode.id, None).await? {
-        ctx.discard(txn, &inode).await?;
-        return Ok(None);
-    }
-    store::inode::store(txn, &inode);
-    Ok(hold.map(|_| inode.id))
 }

@@ -14,7 +14,9 @@ use types::{
 use crate::{
     error::MetaError,
     filesets::policies,
-    ops::{Context, Operation, resolve, shown},
+    operation::{Context, Operation},
+    ops::shown,
+    resolve,
     rules::permission,
     store,
 };

@@ -22,10 +22,8 @@ use types::{
 use crate::{
     error::MetaError,
     filesets::{limits::setting, membership, policies, snapshots},
-    ops::{
-        Context, Operation,
-        resolve::{self, NameLookup},
-    },
+    operation::{Context, Operation},
+    resolve,
     rules::permission::TREE_NOTE,
     store::{self, limit},
 };
@@ -49,7 +47,7 @@ impl Operation for ProvideTree {
         request: &ProvideTreeRequest,
     ) -> Result<InnerTree, MetaError> {
         let parent = request.parent;
-        if let Some(top) = find(txn, ctx, parent, &request.name).await? {
+        if let Some(top) = resolve::inner_tree(txn, ctx, parent, &request.name).await? {
             return describe(txn, top.id).await;
         }
         if request.note.len() > NOTE_BYTES_MAX {
@@ -111,7 +109,7 @@ impl Operation for FindInnerTree {
         ctx: &Context<'_>,
         request: &NameRequest,
     ) -> Result<Option<InnerTree>, MetaError> {
-        match find(txn, ctx, request.parent, &request.name).await? {
+        match resolve::inner_tree(txn, ctx, request.parent, &request.name).await? {
             Some(top) => describe(txn, top.id).await.map(Some),
             None => Ok(None),
         }
@@ -127,7 +125,8 @@ impl Operation for RaiseLimits {
         ctx: &Context<'_>,
         request: &RaiseLimitsRequest,
     ) -> Result<Option<InnerTree>, MetaError> {
-        let Some(Inode { id: top, .. }) = find(txn, ctx, request.parent, &request.name).await?
+        let Some(Inode { id: top, .. }) =
+            resolve::inner_tree(txn, ctx, request.parent, &request.name).await?
         else {
             return Ok(None);
         };
@@ -158,34 +157,12 @@ impl Operation for RemoveInnerTree {
         ctx: &Context<'_>,
         request: &NameRequest,
     ) -> Result<bool, MetaError> {
-        let Some(top) = find(txn, ctx, request.parent, &request.name).await? else {
+        let Some(top) = resolve::inner_tree(txn, ctx, request.parent, &request.name).await? else {
             return Ok(false);
         };
         snapshots::release_top(txn, ctx, &top).await?;
         RemoveTree::run(txn, ctx, request).await.map(|()| true)
     }
-}
-
-/// Checks that the caller may manage the trees in a directory. Returns the top of the one with this
-/// name.
-pub(crate) async fn find(
-    txn: &mut dyn Transaction,
-    ctx: &Context<'_>,
-    parent: InodeId,
-    name: &[u8],
-) -> Result<Option<Inode>, MetaError> {
-    let refused = |reason| Err(MetaError::NotPermitted { reason });
-    if !ctx.identity().is_root() {
-        return refused("only the superuser can manage the trees inside of a tree");
-    }
-    let (directory, named) = match resolve::lookup_name(txn, ctx.identity(), parent, name).await? {
-        NameLookup::Free(directory) => (directory, None),
-        NameLookup::Taken(found) => (found.directory, Some(found.inode)),
-    };
-    if directory.tree.is_none() || directory.outer_tree().is_some() {
-        return refused("the directory must be in a tree, and not in an inner one");
-    }
-    Ok(named.filter(Inode::is_top_of_tree))
 }
 
 async fn set(

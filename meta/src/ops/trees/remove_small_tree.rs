@@ -15,10 +15,9 @@ use types::{
 use super::remove_tree;
 use crate::{
     error::MetaError,
-    ops::{
-        Context, Operation, naming,
-        resolve::{self, Found},
-    },
+    filesets::naming,
+    operation::{Context, Operation},
+    resolve::{self, Found},
     store,
 };
 

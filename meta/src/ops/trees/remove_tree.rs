@@ -16,15 +16,12 @@ use types::{
 use crate::{
     error::MetaError,
     filesets::{
+        naming::{self, unlinking},
         removal::{self, Removed},
-        snapshots, view,
+        snapshots,
     },
-    ops::{
-        Context, Operation, batch,
-        names::{rmdir, unlink},
-        naming,
-        resolve::{self, Found},
-    },
+    operation::{Context, Operation, batch},
+    resolve::{self, Found, view},
     rules::permission::{self, Access, STICKY},
     store::{self, dentry::Named},
 };
@@ -243,7 +240,7 @@ pub async fn empty(
     let (names, _more) = store::dentry::list(txn, directory, &after, count).await?;
     // It may have been open in between, so the last look is at all of it.
     if names.is_empty() && after.is_empty() {
-        rmdir::remove_empty(txn, ctx, &closed).await?;
+        unlinking::remove_empty(txn, ctx, &closed).await?;
         return Ok(None);
     }
     let closed = &closed;
@@ -269,7 +266,7 @@ async fn remove_name(
     let name = Name::new(directory.id, name);
     match store::inode::load(txn, dentry.inode, ReadMode::Serializable).await? {
         Some(inode) if inode.kind() == FileKind::Directory => close(txn, ctx, inode, name).await,
-        Some(inode) => unlink::drop_link(txn, ctx, inode, name, None, Removed::Plain)
+        Some(inode) => unlinking::drop_link(txn, ctx, inode, name, None, Removed::Plain)
             .await
             .map(drop),
         None => Ok(()),

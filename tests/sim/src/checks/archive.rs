@@ -300,7 +300,7 @@ impl Archive {
             let sent = files
                 .write_behind(handle, offset, files.buffers().copy_from(bytes), false)
                 .await;
-            let synced = files.sync_data(handle).await;
+            let synced = files.sync(handle).await;
             mount.close(handle).await.and(sent).and(synced)
         });
         written.expect("the client is connected").await?;

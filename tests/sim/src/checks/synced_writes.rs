@@ -1,5 +1,5 @@
-//! A synced write is never replaced by one that was closed before it began, and a closed write is
-//! seen by each later open while its client has the write lease (protocol DU1 to DU3).
+//! A closed write is seen by each later open, and a write that was only buffered never replaces a
+//! later one (protocol CL11 and LE12).
 
 use std::ops::Range;
 
@@ -8,6 +8,8 @@ use common::env::Instant;
 /// What a client has done with a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// It has written it, and keeps it open.
+    Buffered,
     /// It has written and closed it.
     Closed,
     /// It has written, synced and closed it.
@@ -26,15 +28,14 @@ pub(crate) struct Event {
     pub(crate) time: Range<Instant>,
 }
 
-/// The violations in the history of one file. Unless all writers have kept their leases, writes
-/// that were only closed may be lost.
-pub(crate) fn check(events: &[Event], keep_leases: bool) -> Vec<String> {
+/// The violations in the history of one file.
+pub(crate) fn check(events: &[Event]) -> Vec<String> {
     let (reads, writes): (Vec<_>, Vec<_>) = events.iter().partition(|it| it.kind == Kind::Read);
     let mut broken = Vec::new();
     for read in reads {
         let source = writes.iter().find(|write| write.value == read.value);
         let missed = writes.iter().find(|write| {
-            (write.kind == Kind::Synced || keep_leases)
+            write.kind != Kind::Buffered
                 && write.value != read.value
                 && write.time.end <= read.time.start
                 && source.is_none_or(|source| source.time.end <= write.time.start)

@@ -73,7 +73,7 @@ fn with_groups(
         world.metadata[0].start().await?;
         world.wait_until_recovered().await?;
         // This one has a time limit.
-        let (mount, _client) = Mount::connect(&world.context, 2, false).await?;
+        let (mount, _client) = Mount::connect(&world.context, 2).await?;
         let mut archive = Archive::new(&world.context, vec![mount])
             .await
             .map_err(text)?;

@@ -38,7 +38,7 @@ pub fn run(seed: u64, mistake: Option<Mistake>) -> Report {
             replicas: 3,
             clients: 2,
             metadata_servers: 1,
-            closes_early: seed.is_multiple_of(3),
+            has_short_faults: seed.is_multiple_of(3),
             trouble: TROUBLE,
             trouble_every: TROUBLE / 4,
             ..Scenario::calm(env, Load::Files)

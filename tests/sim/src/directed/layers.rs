@@ -68,7 +68,7 @@ impl User {
                 false,
             )
             .await?;
-        files.sync_data(self.handle).await
+        files.sync(self.handle).await
     }
 
     async fn sees(&self, expected: Row) -> Result<bool, Status> {
@@ -98,12 +98,9 @@ async fn clone(mount: &Mount, name: &str, number: u64) -> Result<(), Status> {
 pub fn wrong_reads(mistake: Option<Mistake>) -> Result<Vec<&'static str>, String> {
     let env = || Env::seeded_with(1, mistake);
     on_chains(2, 1, env, async |world| {
-        let connect = |number| Mount::connect(&world.context, number, false);
+        let connect = |number| Mount::connect(&world.context, number);
         let ((one, client), (other, _)) = try_join(connect(1), connect(2)).await?;
-        let (env, (early, _)) = (
-            &world.context.env,
-            Mount::connect(&world.context, 3, true).await?,
-        );
+        let (env, (early, _)) = (&world.context.env, Mount::connect(&world.context, 3).await?);
         let all = async {
             let races = [
                 ("overwrite", overwrite(&one, &other).await?),
@@ -273,7 +270,6 @@ async fn other_chain(client: &Client, one: &Mount, other: &Mount) -> Result<bool
 
 /// The reply to an append is lost, and the file is frozen before the append is repeated.
 async fn lost_reply(world: &World, one: &Mount, other: &Mount) -> Result<bool, Status> {
-    // With two writers, none has the write lease.
     let (writer, reader) = (
         User::open(one, "log", Access::Write).await?,
         User::open(other, "log", Access::ReadWrite).await?,

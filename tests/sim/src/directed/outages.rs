@@ -50,7 +50,7 @@ fn with_pair<T>(
             clients: 2,
             metadata_servers: 1 + u32::from(load == Load::Chains),
             protected: load != Load::Chains,
-            closes_early: true,
+            has_short_faults: true,
             links: LinkFaults::default(),
             ..Scenario::calm(env, load)
         };
@@ -288,8 +288,7 @@ pub fn write_of_an_evicted_client(mistake: Option<Mistake>) -> Result<(char, u64
 
 /// The mount sets the modes of three new files to 0o777 and closes two, just before it is cut off
 /// for two hours. If `has_arrived`, only the replies are lost at first. The other mount sets the
-/// first one to 0o700. Returns the modes, and how many losses the mount reports (protocol JN3,
-/// JN8).
+/// first one to 0o700. Returns the modes, and how many losses the mount reports (protocol CL14).
 pub fn edits_in_an_outage(has_arrived: bool) -> Result<(Vec<u32>, usize), String> {
     with_pair(Load::Files, None, async |pair| {
         let (root, files, mut made) = (Identity::root(), &pair.hard.files, Vec::new());

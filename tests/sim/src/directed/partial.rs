@@ -44,7 +44,7 @@ fn on_one_chain<T>(
             storage: 4,
             replicas: 3,
             clients: 2,
-            closes_early: true,
+            has_short_faults: true,
             metadata_servers: 1,
             links: LinkFaults::default(),
             ..Scenario::calm(&env, load)

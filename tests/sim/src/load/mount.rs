@@ -51,11 +51,7 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
-    pub(crate) async fn connect(
-        context: &Context,
-        number: u32,
-        closes_early: bool,
-    ) -> Result<(Self, Client), String> {
+    pub(crate) async fn connect(context: &Context, number: u32) -> Result<(Self, Client), String> {
         let (env, name) = (&context.env, super::name(number));
         let shutdown = Arc::new(Shutdown::new());
         let connected = context.connect(&name, shutdown.signal()).await;
@@ -65,9 +61,6 @@ impl Mount {
         // The others are like libraries.
         if number % 2 == 1 {
             files.set_time_limit(NO_LIMIT);
-        }
-        if !closes_early {
-            files.sync_on_close();
         }
         follow(env, &files, &shutdown);
         let mount = Self {
@@ -213,7 +206,7 @@ impl Mount {
                     .copy_from(&cell_bytes(value).repeat(count));
                 let offset = self.origin + (first * CELL_BYTES) as u64;
                 match self.files.write_behind(handle, offset, data, false).await {
-                    Ok(_) if self.syncs => self.files.sync_data(handle).await.map(|()| Vec::new()),
+                    Ok(_) if self.syncs => self.files.sync(handle).await.map(|()| Vec::new()),
                     written => written.map(|_| Vec::new()),
                 }
             }
@@ -274,10 +267,8 @@ impl Mount {
             .files
             .write_behind(handle, self.origin + offset as u64, data, false)
             .await;
-        let closed = self.close(handle).await;
-        written.and(closed)?;
-        if self.files.own_attributes(inode).is_some() {
-            // As `rsync` does. This usually joins the close in the journal.
+        if self.files.cached(inode).is_some() {
+            // As `cp -a` does. For a new file, this is an edit.
             let touch = AttrChange {
                 atime: Some(types::rpc::meta::SetTime::Now),
                 ..AttrChange::default()
@@ -288,6 +279,7 @@ impl Mount {
                 .await
                 .is_err();
         }
+        written.and(self.close(handle).await)?;
         Ok(Vec::new())
     }
 

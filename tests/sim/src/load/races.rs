@@ -1,6 +1,6 @@
 //! Races between a change and the first use of its file on other hosts (protocol MS2 to MS9).
 //!
-//! Marks and write leases are decided when a host uses a directory or a file for the first time,
+//! Marks are decided when a host uses a directory or a file for the first time,
 //! which long-lived clients rarely do. So each race has new clients, a new file and mostly a new
 //! directory. The others read at the moment at which a change returns, so that they use what they
 //! have cached.
@@ -24,8 +24,7 @@ const CLIENTS: u32 = 3;
 const RACES: u32 = 3;
 /// The most lookups of a client beside one change.
 const LOOKUPS_MAX: u32 = 24;
-/// A client keeps its write leases during a pause of this length, also if servers are away after
-/// it.
+/// A client discards no data after a pause of this length, also if servers are away after it.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
 /// How many clients the races add to those of the scenario.
@@ -41,7 +40,7 @@ pub(crate) struct Races {
     pub(crate) lane: u32,
     /// The number of clients that the scenario has.
     pub(crate) other_clients: u32,
-    pub(crate) closes_early: bool,
+    pub(crate) has_short_faults: bool,
 }
 
 /// The files of all races, which follow those of the scenario.
@@ -75,7 +74,7 @@ impl Races {
     async fn race(&self, file: u32) -> Result<(), String> {
         let (context, first) = (&self.context, self.other_clients + self.lane * CLIENTS + 1);
         let clients = (first..first + CLIENTS)
-            .map(|number| SimClient::mounted(context, number, self.placement, self.closes_early));
+            .map(|number| SimClient::mounted(context, number, self.placement));
         let mut clients = try_join_all(clients).await?;
         // Servers have older marks on the top directory.
         if !self.one_in(4) {
@@ -86,7 +85,7 @@ impl Races {
                 mount.directory = Some(directory);
             }
         }
-        // Until then, only the first client uses the file, so that it can get write leases again.
+        // Until then, only the first client uses the file.
         let shared_from = [0, 1, 1, 2][context.env.random_below(4) as usize];
         for cell in 0..CELLS {
             if cell > shared_from {
@@ -138,9 +137,9 @@ impl Races {
         }
     }
 
-    /// Sometimes takes a client away, before it has sent what it has written.
+    /// Sometimes takes a client away just after it has closed a file.
     async fn pause(&self, client: &SimClient) {
-        if self.closes_early && self.one_in(8) {
+        if self.has_short_faults && self.one_in(8) {
             let (network, name) = (&self.context.network, name(client.number));
             let length = PAUSE_MAX - self.up_to(PAUSE_MAX);
             let log = &self.context.log;

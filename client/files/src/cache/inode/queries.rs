@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use client::{Layers, Since};
+use client::Layers;
 use types::{
     id::SessionId,
     inode::{Inode, InodeData, Modified},
-    rpc::meta::{EDITS_MAX, LengthReport},
+    rpc::meta::{EDITS_MAX, Edit, LengthReport},
     user::Identity,
     version::TruncateVersion,
 };
 
 use super::{
-    Attributes, Buffered, ContentStamp, ContentVersion, Draft, InodeState, LeaseCheck,
-    LeasedContent, Unreported, WriteLease,
+    Attributes, Buffered, ContentStamp, ContentVersion, Draft, InodeState, Phase, Unreported,
 };
 use crate::cache::edits::Edits;
 
@@ -44,18 +43,6 @@ impl InodeState {
     /// A write reads this before it begins, and passes it to `wrote`.
     pub(crate) fn truncate_version(&self) -> TruncateVersion {
         self.truncate_version
-    }
-
-    /// `None` without a write lease. This does not say whether it is still valid.
-    pub(crate) fn leased_content(&self) -> Option<LeasedContent> {
-        let mut lease = self.lease;
-        let lease = lease.get()?;
-        Some(LeasedContent(
-            lease.session,
-            lease.since.asked,
-            self.truncate_version,
-            self.written,
-        ))
     }
 
     pub(crate) fn content_version(&self) -> ContentVersion {
@@ -126,13 +113,27 @@ impl InodeState {
         inode
     }
 
-    /// Whether this user may add an edit, if the write lease is valid.
+    /// The oldest edit, and on whose behalf it is made.
+    pub(crate) fn first_edit(&self) -> Option<(Identity, Edit)> {
+        let edits = self.edits.as_ref()?;
+        Some((edits.author.clone(), edits.list.first()?.clone()))
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// Whether this user may add an edit.
     pub(crate) fn accepts_edit(&self, user: &Identity) -> bool {
-        (self.holds_lease() || self.is_returning_lease())
-&& self.writer().is_some_and(|(_, writer)| writer.uid == user.uid)
-// A report removes the capabilities of a file, which are among its extras.
-&& !self.attributes.inode.has_extras()
-&& self.edits().is_none_or(|it| it.author == *user && it.list.len() < EDITS_MAX)
+        // A report removes the capabilities of a file, which are among its extras.
+        let is_plain = !self.attributes.inode.has_extras();
+        let has_space = |it: &Edits| it.author == *user && it.list.len() < EDITS_MAX;
+        self.phase == Phase::Created
+            && is_plain
+            && self
+                .writer()
+                .is_some_and(|(_, writer)| writer.uid == user.uid)
+            && self.edits().is_none_or(has_space)
     }
 
     /// Whether only the chains know the length.
@@ -161,83 +162,29 @@ impl InodeState {
         self.unended_truncate
     }
 
-    /// Whether the durable length is at least `end`. The caller knows that no other client has cut
-    /// the file.
-    pub(crate) fn is_durable_up_to(&self, end: u64) -> bool {
-        !self.is_unsure && self.unended_truncate.is_none() && end <= self.length
-    }
-
-    /// The sessions with which the server has given this client the write lease.
-    pub(crate) fn leased_sessions(&self) -> &[SessionId] {
-        &self.leased_sessions
-    }
-
-    /// Whether the metadata server asks this client before another one uses the file, also while
-    /// the last session is ending.
-    pub(crate) fn has_write_lease(&self, is_valid: LeaseCheck<'_>) -> bool {
-        matches!(self.lease, WriteLease::Held(it) | WriteLease::Returning(it) if is_valid(it.session, it.since))
-    }
-
-    /// Whether this client may leave a write or a close unreported, because it holds the write
-    /// lease.
-    pub(crate) fn may_defer(&self, is_valid: LeaseCheck<'_>) -> bool {
-        // A write removes the bits of privileges, and the metadata server does it with the report.
-        matches!(self.lease, WriteLease::Held(it) if is_valid(it.session, it.since))
-            && self.attributes.inode.mode & 0o6000 == 0
-    }
-
-    /// Whether there is a write lease that is not being given back, valid or not.
-    pub(crate) fn holds_lease(&self) -> bool {
-        matches!(self.lease, WriteLease::Held(_))
-    }
-
-    /// Whether a close is about to give the write lease back. It also reports the length.
-    pub(crate) fn is_returning_lease(&self) -> bool {
-        matches!(self.lease, WriteLease::Returning(_))
-    }
-
-    /// Whether there is a write lease, valid or not.
-    pub(crate) fn has_any_lease(&self) -> bool {
-        !matches!(self.lease, WriteLease::None)
-    }
-
-    /// Whether a request has changed the attributes under the write lease, and has not returned
-    /// them.
-    pub(crate) fn needs_refresh(&self) -> bool {
-        { self.lease }
-            .get()
-            .is_some_and(|it| it.changes != it.refreshed)
-    }
-
-    /// The attributes for programs, if the write lease lets this client say them. Also returns
-    /// since when it has the lease.
-    pub(crate) fn own_attributes(
-        &self,
-        buffered: Buffered,
-        is_valid: LeaseCheck<'_>,
-    ) -> Option<(Inode, Since)> {
-        let lease = *{ self.lease }.get()?;
+    /// The known attributes with the writes and edits of this client, as the next report will store
+    /// them. `None` if only a server can say that.
+    pub(crate) fn shown(&self, buffered: Buffered) -> Option<Inode> {
         let is_unknown = buffered.changes_holes
             || self.has_holes
             || self.is_unsure
             || self.is_lost
             || self.unended_truncate.is_some();
-        if is_unknown || lease.changes != lease.refreshed || !is_valid(lease.session, lease.since) {
+        let mut inode = self.edited(self.attributes.inode.clone());
+        let is_refused = |edits: &Edits| edits.made_in(&inode) < edits.list.len();
+        if is_unknown || self.edits().is_some_and(is_refused) {
             return None;
         }
-        let mut inode = self.edited(self.attributes.inode.clone());
-        if let InodeData::File { length, .. } = &mut inode.data {
-            *length = (*length).max(self.length()).max(buffered.end);
-        }
-
         if buffered.has_data || self.has_unreported() {
             match self.modified {
-                // It was written before the client had the lease.
                 Modified::Now => return None,
                 Modified::At(ns) => inode.times.reported(self.modified, ns),
                 Modified::Before => inode.times.reported(self.modified, 0),
             }
         }
-        Some((inode, lease.since))
+        if let InodeData::File { length, .. } = &mut inode.data {
+            *length = (*length).max(self.length()).max(buffered.end);
+        }
+        Some(inode)
     }
 }

@@ -15,7 +15,6 @@ use types::{
 use super::*;
 
 pub(crate) const FILE: InodeId = InodeId(7);
-const SESSION: SessionId = SessionId(1);
 
 pub(crate) fn inode(length: u64, version: u64) -> Inode {
     Inode {
@@ -62,14 +61,13 @@ enum Event {
     /// This client halves the file.
     Truncate,
     Report,
-    /// The file is opened again with a write lease.
-    Lease,
-    Close,
+    /// The attributes are asked for, and the reply arrives at once.
+    Fetch,
 }
 
-const EVENTS: [Event; 8] = {
+const EVENTS: [Event; 7] = {
     use Event::*;
-    [Write, Ask, Reply, Notice, Truncate, Report, Lease, Close]
+    [Write, Ask, Reply, Notice, Truncate, Report, Fetch]
 };
 
 struct World<'a> {
@@ -79,8 +77,6 @@ struct World<'a> {
     chains: u64,
     stored: Inode,
     replies: Vec<(Inode, Since)>,
-    /// Whether the server asks this client before others use the file.
-    is_leased: bool,
 }
 
 impl World<'_> {
@@ -91,10 +87,9 @@ impl World<'_> {
         self.stored.times.ctime_ns = ctime_ns;
     }
 
-    fn fetch(&mut self) -> Since {
+    fn fetch(&mut self) {
         let since = self.leases.asks().cacheable();
         self.state.learn(&self.stored, Some(since));
-        since
     }
 
     /// The reply to a change by this client.
@@ -143,8 +138,6 @@ impl World<'_> {
             }
             Event::Notice => {
                 self.leases.notify(vec![Fact::Inode(FILE)]);
-                self.state.end_lease(&[]);
-                self.is_leased = false;
                 self.halve();
             }
             Event::Truncate => {
@@ -154,26 +147,17 @@ impl World<'_> {
                 self.state.truncated(&self.stored);
             }
             Event::Report => self.report(),
-            Event::Lease => {
-                let since = self.fetch();
-                self.state.begin_lease(SESSION, since, &self.stored);
-                self.is_leased = true;
-            }
-            Event::Close => {
-                self.state.return_lease(self.leases.now());
-                self.report();
-                self.state.lease_returned();
-                self.state.take_returned_lease(&|_, _| true);
-                self.is_leased = false;
-            }
+            Event::Fetch => self.fetch(),
         }
     }
 
     fn check(&self) -> Result<(), &'static str> {
-        let (state, is_valid) = (&self.state, &|_, _| true);
+        let state = &self.state;
         let Attributes { inode, since } = state.attributes();
         let left = since.map(|since| self.leases.left(&Fact::Inode(FILE), since));
-        let own = state.own_attributes(Buffered::default(), is_valid);
+        let own = state
+            .shown(Buffered::default())
+            .filter(|_| left.is_some_and(|it| !it.is_zero()));
         let rules = [
             (
                 left.is_none_or(|it| it.is_zero()) || *inode == self.stored,
@@ -192,11 +176,7 @@ impl World<'_> {
                 "no report undoes a truncate",
             ),
             (
-                state.has_write_lease(is_valid) == self.is_leased,
-                "both sides agree on the lease",
-            ),
-            (
-                own.is_none_or(|it| it.0.length() == self.chains),
+                own.is_none_or(|it| it.length() == self.chains),
                 "the own length is right",
             ),
         ];
@@ -218,7 +198,6 @@ async fn all_sequences_of_six_events_agree_with_the_model() {
             state: InodeState::new(Attributes { inode, since }),
             chains: 8,
             replies: Vec::new(),
-            is_leased: false,
         };
         for (step, event) in events.into_iter().enumerate() {
             world.apply(event);

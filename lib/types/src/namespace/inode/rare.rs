@@ -38,7 +38,7 @@ pub struct RareInode {
     /// not the removed one. In a snapshot: its number.
     pub generation: u64,
     /// In a file: identifies the last change of its mode, owner, times or extended attributes
-    /// that a program has asked for (protocol JN3).
+    /// that a program has asked for (protocol CL14).
     pub attribute_version: u64,
     /// The fields of later releases.
     pub extensions: Extensions,

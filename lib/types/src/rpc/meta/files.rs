@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     id::{InodeId, LockOwner, SessionId},
     namespace::{inode::Modified, lock::FileLock},
-    rpc::meta::journal::Edit,
+    rpc::meta::edits::Edit,
     version::TruncateVersion,
 };
 

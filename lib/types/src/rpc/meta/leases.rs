@@ -20,7 +20,7 @@ pub struct FollowRequest {
     pub ends: bool,
     /// The server knows of everything that the client had written when this term began. So a new
     /// server need not assume any more that the client has write leases of its predecessor
-    /// (protocol DU1).
+    /// (protocol CL17).
     pub has_reported: bool,
     /// The client has asked for its open files in this term, so it is told before they are removed
     /// (protocol LE5).
@@ -44,7 +44,7 @@ pub struct GiveBackRequest {
     pub session: SessionId,
 }
 
-/// Asks for a write lease that may have ended.
+/// Asks whether old data may still be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimRequest {
     /// The file.

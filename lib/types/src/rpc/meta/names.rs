@@ -241,8 +241,8 @@ pub struct ReadDirEntry {
     pub name: Vec<u8>,
     /// The directory entry.
     pub dentry: Dentry,
-    /// The inode, if it was requested. Files can have none while another client writes one of them
-    /// (protocol DU2).
+    /// The inode, if it was requested. Files can have none while a write lease of 0.3.0 is recalled
+    /// (protocol CL17).
     pub inode: Option<Inode>,
 }
 

@@ -81,7 +81,7 @@ pub struct RecallRequest {
     pub wait: RecallWait,
 }
 
-/// How long a `Recall` waits for write leases (protocol DU2).
+/// How long a `Recall` waits for write leases (protocol CL17).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecallWait {
     /// It only finds out whether there are some.

@@ -20,7 +20,7 @@ use types::{
 pub(crate) use self::managed::{LocalLock, Return, Unlocking, Wanted};
 pub(crate) use self::unanswered::LockRequest;
 use self::{managed::Managed, unanswered::Unanswered};
-use super::handles::HandleId;
+use crate::tables::handles::HandleId;
 
 /// An owner of locks on a file.
 pub(crate) type OwnerOnFile = (InodeId, LockOwner);

@@ -10,8 +10,8 @@ use types::{
     lock::{FileLock, MANAGER, RANGES_MAX},
 };
 
-use super::{Held, LockTable, LocksRecord, OwnerOnFile, Table};
-use crate::tables::{handles::HandleId, lock_table::Right};
+use super::{Held, LockTable, LocksRecord, OwnerOnFile, Right, Table};
+use crate::tables::handles::HandleId;
 
 /// After another client has used locks of a file, the server manages them for this long.
 const CONTENDED: Duration = Duration::from_secs(10);

@@ -15,7 +15,8 @@ use types::{
     limit::{LimitId, LimitKind, Limits},
 };
 
-use super::{caches::SECOND_NS, eviction::Search, limiters::Limiter};
+use crate::filesets::{keeper::eviction::Search, limits::caches::SECOND_NS};
+use crate::limiters::Limiter;
 use crate::{
     error::MetaError,
     rules::{

@@ -19,15 +19,15 @@ use types::{
     limit::LimitId,
 };
 
-use super::{caches::SECOND_NS, counting};
+use crate::filesets::limits::{caches::SECOND_NS, counting};
 use crate::{
     error::MetaError,
-    filesets::removal::Removed,
-    ops::{
-        Context, batch,
-        names::{rename::DEPTH_MAX, rmdir, unlink},
-        naming,
+    filesets::{
+        naming::{self, unlinking},
+        removal::Removed,
     },
+    operation::{Context, batch},
+    resolve::DEPTH_MAX,
     store::{
         self,
         limit::{self, AT_ONCE_NS, Counter, LimitMember, Removal},
@@ -384,7 +384,7 @@ impl<'a> Eviction<'a> {
         store::dentry::clear_unsaved(self.txn, parent, name);
         self.removed = Some((parent, name.to_vec()));
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);
-        unlink::drop_link(
+        unlinking::drop_link(
             self.txn,
             self.ctx,
             inode,
@@ -449,7 +449,7 @@ impl<'a> Eviction<'a> {
         if self.has_to_stay(&inode, &member).await? {
             return Ok(false);
         }
-        rmdir::remove_empty(self.txn, self.ctx, &inode).await?;
+        unlinking::remove_empty(self.txn, self.ctx, &inode).await?;
         store::dentry::clear_unsaved(self.txn, parent, name);
         self.removed = Some((parent, name.to_vec()));
         store::directory_times::raise(self.txn, parent, self.ctx.now_ns);

@@ -4,6 +4,8 @@
 //! The order of the checks is that of Linux: search permission, existence, write permission. A
 //! removed directory is reported as `Stale`, and the client's kernel then resolves the path again.
 
+pub(crate) mod view;
+
 use kv::{ReadMode, Reads, Transaction};
 use types::{
     dentry::{Dentry, NAME_LENGTH_MAX},
@@ -14,7 +16,7 @@ use types::{
 
 use crate::{
     error::MetaError,
-    filesets::view,
+    operation::Context,
     rules::permission::{self, Access},
     store,
 };
@@ -227,6 +229,32 @@ pub async fn existing_name(
         NameLookup::Free(_) => Err(MetaError::NotFound { parent }),
     }
 }
+
+/// Checks that the caller may manage the trees in a directory. Returns the top of the one with this
+/// name.
+pub(crate) async fn inner_tree(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    parent: InodeId,
+    name: &[u8],
+) -> Result<Option<Inode>, MetaError> {
+    let refused = |reason| Err(MetaError::NotPermitted { reason });
+    if !ctx.identity().is_root() {
+        return refused("only the superuser can manage the trees inside of a tree");
+    }
+    let (directory, named) = match lookup_name(txn, ctx.identity(), parent, name).await? {
+        NameLookup::Free(directory) => (directory, None),
+        NameLookup::Taken(found) => (found.directory, Some(found.inode)),
+    };
+    if directory.tree.is_none() || directory.outer_tree().is_some() {
+        return refused("the directory must be in a tree, and not in an inner one");
+    }
+    Ok(named.filter(Inode::is_top_of_tree))
+}
+
+/// The deepest directory that can be moved into. It limits the length of the walk, and is far more
+/// than a path of PATH_MAX bytes can name.
+pub const DEPTH_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {

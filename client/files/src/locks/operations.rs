@@ -1,4 +1,4 @@
-//! The operations on locks. `locks` says how they work.
+//! The operations of programs on locks. The parent module says how they work.
 
 use common::{env::Mistake, trace};
 use futures::future::BoxFuture;
@@ -11,15 +11,12 @@ use types::{
     user::Identity,
 };
 
-use crate::{
-    FileSystem,
-    locks::{
-        OnConflict,
-        managed::{locked, too_many},
-    },
-    operation,
-    tables::{handles::HandleId, lock_table::LocalLock},
+use super::{
+    OnConflict,
+    managed::{locked, too_many},
+    table::LocalLock,
 };
+use crate::{FileSystem, operation, tables::handles::HandleId};
 
 /// How often a lock that must not wait is tried again because the program that had it has closed
 /// the file.
@@ -48,10 +45,10 @@ impl FileSystem {
         on_conflict: OnConflict<'a>,
     ) -> BoxFuture<'a, Result<Option<Inode>, Status>> {
         Box::pin(async move {
-            let (id, handle) = (handle, self.ctx.writable(handle)?);
+            let (id, handle) = (handle, self.parts.locks.writable(handle)?);
             let (waits, requests) = (&self.parts.locks, &self.parts.lock_requests);
             let lock = lockable(lock);
-            let (locks, holder) = (&self.ctx.lock_table, (handle.file.inode, owner));
+            let (locks, holder) = (&self.parts.locks.table, (handle.file.inode, owner));
             waits.until_ended(id, holder, on_conflict).await?;
             let local = waits.lock_locally(id, &handle, holder, lock, on_conflict);
             if local.await? {
@@ -145,7 +142,7 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let handle = self.ctx.handles.file(handle)?;
-            let (holder, locks) = ((handle.file.inode, owner), &self.ctx.lock_table);
+            let (holder, locks) = ((handle.file.inode, owner), &self.parts.locks.table);
             loop {
                 match locks.unlock_locally(holder, first, last) {
                     LocalLock::Done => return Ok(()),
@@ -210,10 +207,11 @@ impl FileSystem {
         lock: FileLock,
     ) -> BoxFuture<'a, Result<Option<FileLock>, Status>> {
         Box::pin(async move {
-            let found =
-                self.ctx
-                    .lock_table
-                    .find_locally((inode, owner), &lock, self.parts.locks.right());
+            let found = self.parts.locks.table.find_locally(
+                (inode, owner),
+                &lock,
+                self.parts.locks.right(),
+            );
             if let Ok(found) = found {
                 return Ok(found);
             }
@@ -230,12 +228,12 @@ impl FileSystem {
         owner: LockOwner,
         lock: FileLock,
     ) -> Option<Result<(), Status>> {
-        let open = self.ctx.writable(handle).ok()?;
-        let (locks, holder) = (&self.ctx.lock_table, (open.file.inode, owner));
+        let open = self.parts.locks.writable(handle).ok()?;
+        let (locks, holder) = (&self.parts.locks.table, (open.file.inode, owner));
         if locks.is_ending(holder) {
             return None;
         }
-        *open.file.used.lock() = self.env().now();
+        *open.file.locked_at.lock() = self.env().now();
         match locks.lock_locally(holder, handle, lockable(lock), self.parts.locks.right()) {
             LocalLock::Done if !open.file.rings.lock().is_empty() => None,
             LocalLock::Done => Some(Ok(())),
@@ -252,7 +250,7 @@ impl FileSystem {
         let open = self.ctx.handles.file(handle);
         open.is_ok_and(|open| {
             let holder = (open.file.inode, owner);
-            self.ctx.lock_table.unlock_locally(holder, first, last) == LocalLock::Done
+            self.parts.locks.table.unlock_locally(holder, first, last) == LocalLock::Done
         })
     }
 }

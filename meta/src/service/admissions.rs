@@ -6,17 +6,12 @@ use std::collections::BTreeSet;
 use common::env::Instant;
 use kv::{ReadMode, Transaction, transact};
 use types::{
-    envelope::RequestFields,
-    id::{ClientId, InodeId, RequestId},
+    id::{ClientId, InodeId},
     limit::{Amount, LimitId, LimitKind},
-    rpc::Caller,
-    user::Identity,
 };
 
-use super::{
-    eviction::{self, Evicted, Search},
-    limiters::{Growth, GrowthPermit},
-};
+use crate::filesets::keeper::eviction::{self, Evicted, Search};
+use crate::limiters::{Growth, GrowthPermit};
 use crate::{
     error::{MetaError, Need},
     service::Namespace,
@@ -133,17 +128,8 @@ impl Namespace {
         search: &mut Search,
         deadline: Instant,
     ) -> Result<Evicted, MetaError> {
-        let caller = Caller {
-            client: ClientId(0),
-            request: RequestId(0),
-            identity: Identity::root(),
-            grant: None,
-            fields: RequestFields::default(),
-        };
-        let (ctx, oldest_ns) = (&self.context(&caller, InodeId(0)), *from_ns);
-        let kv = self.kv.on_behalf_of(None, &ctx.open_elsewhere);
-        let before = &*search;
-        let evicted = transact(&self.env, &kv, deadline, |txn| {
+        let (oldest_ns, before) = (*from_ns, search.clone());
+        let evicted = self.run_own(deadline, |txn, ctx| {
             Box::pin(eviction::evict(
                 txn,
                 ctx,
@@ -156,8 +142,6 @@ impl Namespace {
         let (evicted, after) = evicted.await?;
         *search = after;
         *from_ns = evicted.next_ns;
-        self.wake_collector(ctx);
-        self.end_closed(&ctx.open_elsewhere, deadline).await;
         Ok(evicted)
     }
 }

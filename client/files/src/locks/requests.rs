@@ -11,10 +11,8 @@ use types::{
     user::Identity,
 };
 
-use crate::{
-    context::Context,
-    tables::lock_table::{OwnerOnFile, Unlocking},
-};
+use super::table::{LockTable, OwnerOnFile, Unlocking};
+use crate::{context::Context, tables::under_way::Work};
 
 /// Everything that can be locked.
 pub(crate) const ALL: LockChange = LockChange::Unlock(0, u64::MAX);
@@ -27,19 +25,23 @@ const RELEASES_MAX: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct LockRequests {
     pub(crate) ctx: Arc<Context>,
+    pub(crate) table: Arc<LockTable>,
 }
 
 impl LockRequests {
     pub(crate) fn new(ctx: &Arc<Context>) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone() })
+        Arc::new(Self {
+            ctx: ctx.clone(),
+            table: Arc::new(LockTable::new(&ctx.client.handover)),
+        })
     }
 
     /// Releases the lock that an append of a previous process has left, unless another append has
     /// taken it over.
     pub(crate) async fn release_border(&self, holder: OwnerOnFile) {
-        if self.ctx.lock_table.begin_release(holder) {
+        if self.table.begin_release(holder) {
             self.release(holder, ALL).await;
-            self.ctx.lock_table.ended(holder);
+            self.table.ended(holder);
         }
     }
 
@@ -91,7 +93,7 @@ impl LockRequests {
         let ask = || self.ctx.ask_owner::<SetLock>(identity, inode, &request);
         if let LockChange::Unlock(first, last) = change {
             ask().await?;
-            self.ctx.lock_table.released((inode, owner), first, last);
+            self.table.released((inode, owner), first, last);
             return Ok(());
         }
         // A new record must not hide that an old one is gone, and a stored answer can be about a
@@ -113,17 +115,20 @@ impl LockRequests {
     /// The write of a ring or of a killed program must not come after the next holder (protocol
     /// HM6).
     async fn until_changes_end(&self, inode: InodeId) {
-        self.ctx.unsettled.until_written(inode).await;
+        self.ctx
+            .under_way
+            .until_earlier_end(Work::RingWrite, inode)
+            .await;
         if let Some(file) = self.ctx.files.get(inode) {
             drop(file.truncation.write().await);
         }
-        self.ctx.unsettled.until_settled(inode).await;
+        self.ctx.under_way.until_none(Work::Abandoned, inode).await;
     }
 
     /// Waits until the locks of a file are not being stored, and notes that a program releases one
     /// of them.
     pub(super) async fn begin_unlock(&self, inode: InodeId) -> Unlocking<'_> {
-        let locks = &self.ctx.lock_table;
+        let locks = &self.table;
         loop {
             let mut released = pin!(locks.released.notified());
             released.as_mut().enable();

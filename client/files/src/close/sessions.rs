@@ -5,15 +5,15 @@ use std::sync::Arc;
 use discovery::OPERATION_LIMIT;
 use types::{
     id::{InodeId, SessionId},
-    rpc::meta::{Close, CloseRequest, JournalEntry, Open, OpenRequest},
+    rpc::meta::{Close, CloseRequest, Open, OpenRequest},
     status::Retry,
     user::Identity,
 };
 
+use super::Closes;
 use crate::{
     cache::inode::Draft,
-    reports::{Urgency, check_edits, lose_edits, note_removed},
-    sessions::Sessions,
+    reports::note_removed,
     tables::open_file::{HeldSession, OpenFile},
 };
 
@@ -21,7 +21,7 @@ use crate::{
 /// request. After that the session stays until the client ends.
 const CLOSES_MAX: u32 = 10;
 
-impl Sessions {
+impl Closes {
     /// Ends a session that is no longer needed, in the background.
     pub(crate) fn end_session_later(
         self: &Arc<Self>,
@@ -40,10 +40,9 @@ impl Sessions {
         session: HeldSession,
     ) {
         let (this, identity) = (self.clone(), identity.clone());
-        self.ctx.start_closing(inode, async move {
+        self.ctx.start_release(inode, async move {
             let HeldSession { id, kept } = session;
-            this.end_session(&identity, inode, id, None, Urgency::Awaited)
-                .await;
+            this.end_session(&identity, inode, id, None).await;
             drop(kept);
         });
     }
@@ -70,7 +69,7 @@ impl Sessions {
     }
 
     /// Ends a session, with the last report of its file if there is one. If a file is given, the
-    /// caller holds its exchange lock. Other sessions can end with the same request.
+    /// caller holds its exchange lock.
     ///
     /// Repeated until it succeeds: while a session exists, the data of a removed file is kept and
     /// the length is only a lower bound (protocol N6 and L2). A report that a truncate by another
@@ -81,12 +80,11 @@ impl Sessions {
         inode: InodeId,
         session: SessionId,
         file: Option<&OpenFile>,
-        urgency: Urgency,
     ) {
         for _ in 0..CLOSES_MAX {
             // This cannot fail, because the semaphore is never closed.
             let _turn = self.ending.acquire().await;
-            let end = self.try_end_session(identity, inode, session, file, urgency);
+            let end = self.try_end_session(identity, inode, session, file);
             // In a box, so that those who wait for their turn do not have its memory.
             if Box::pin(end).await {
                 return;
@@ -105,39 +103,19 @@ impl Sessions {
         inode: InodeId,
         session: SessionId,
         file: Option<&OpenFile>,
-        urgency: Urgency,
     ) -> bool {
         let draft = file.and_then(OpenFile::draft);
-        let identity = &draft
-            .as_ref()
-            .map_or(identity, |it| it.sender(identity))
-            .clone();
         let request = CloseRequest {
             inode,
             session,
             length: draft.as_ref().map(|draft| draft.report),
             keeps_removed: false,
-            edits: draft
-                .as_ref()
-                .map(|it| it.edits.clone())
-                .unwrap_or_default(),
+            edits: Vec::new(),
         };
-        let ended = match urgency {
-            Urgency::Background => {
-                self.reports
-                    .send_in_batch(identity, JournalEntry::Close(request.clone()))
-                    .await
-            }
-            Urgency::Awaited | Urgency::Fsync => None,
-        };
-        let ended = match ended {
-            Some(inode) => Ok(inode),
-            None => {
-                self.ctx
-                    .change_inode::<Close>(identity, inode, &request)
-                    .await
-            }
-        };
+        let ended = self
+            .ctx
+            .change_inode::<Close>(identity, inode, &request)
+            .await;
         let status = match ended {
             Ok(inode) => {
                 if let (Some(file), Some(draft)) = (file, draft) {
@@ -146,7 +124,6 @@ impl Sessions {
                         // user may have no right to write.
                         return self.report_again(file, &draft).await;
                     }
-                    check_edits(&self.ctx, file, &draft, &inode);
                     file.state.apply(|it| it.closed(&draft, &inode));
                 }
                 return true;
@@ -161,7 +138,6 @@ impl Sessions {
         tracing::debug!(inode = inode.0, %status, "close");
         if let (Some(file), Some(draft)) = (file, draft) {
             note_removed(file, &draft, &status);
-            lose_edits(&self.ctx, file, &status.message);
         }
         true
     }
@@ -170,8 +146,6 @@ impl Sessions {
     /// Returns false if that fails.
     async fn report_again(self: &Arc<Self>, file: &OpenFile, draft: &Draft) -> bool {
         let (own, session) = (Identity::of_client(), self.ctx.new_session());
-        // A write lease would move to this session, and end with it.
-        file.state.apply(|it| it.end_lease(&[]));
         let open = OpenRequest {
             inode: file.inode,
             read: false,
@@ -199,10 +173,7 @@ impl Sessions {
             .change_inode::<Close>(&own, file.inode, &close)
             .await;
         match &closed {
-            Ok(inode) => {
-                check_edits(&self.ctx, file, draft, inode);
-                file.state.apply(|it| it.closed(draft, inode));
-            }
+            Ok(inode) => file.state.apply(|it| it.closed(draft, inode)),
             Err(_) => self.end_session_later(&own, file.inode, session),
         }
         closed.is_ok()

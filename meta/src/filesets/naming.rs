@@ -1,14 +1,15 @@
 //! The only way to give an inode a name. So no operation can forget quotas and caches, or that
 //! files of data sets cannot change.
 
+pub(crate) mod unlinking;
+
 use kv::Transaction;
 use types::{
     dentry::{Dentry, Name},
     id::InodeId,
-    inode::{FileKind, Inode, InodeData, InodeFlags},
+    inode::{FileKind, Inode, InodeData, InodeFlags, Times},
 };
 
-use super::Context;
 use crate::{
     error::MetaError,
     filesets::{
@@ -19,6 +20,7 @@ use crate::{
     rules::permission,
     store::{self, filesets::tasks::Task, garbage::Garbage},
 };
+use crate::{operation::Context, rules::permission::Ownership};
 
 /// The most names of an inode: the largest number that every stat(2) can show as a signed value.
 pub const NLINK_MAX: u32 = i32::MAX as u32;
@@ -207,5 +209,27 @@ fn dentry_of(inode: &Inode) -> Dentry {
     Dentry {
         inode: inode.id,
         kind: inode.kind(),
+    }
+}
+
+/// An inode that has one name.
+pub(crate) fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
+    let flags = match data {
+        InodeData::File { .. } => InodeFlags::HOLES_KNOWN,
+        _ => InodeFlags::NONE,
+    };
+    Inode {
+        id: ctx.fresh,
+        uid: owner.uid,
+        gid: owner.gid,
+        mode: owner.mode,
+        nlink: 1,
+        times: Times::new(ctx.now_ns),
+        acls: owner.acls,
+        flags,
+        data_set: None,
+        data,
+        tree: owner.tree,
+        rare: owner.rare,
     }
 }

@@ -1,4 +1,4 @@
-//! What a mount sends in the background about files under its write lease (protocol JN1 to JN8).
+//! Changes of attributes that a mount defers until the close of a new file (protocol CL14).
 
 use serde::{Deserialize, Serialize};
 
