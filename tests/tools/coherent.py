@@ -6,6 +6,7 @@ usage: coherent.py STEPS SEED LOCAL MOUNT[=PID[/GROUP]]...     empty directories
 
 PID is the parent process of a mount. The process that serves this mount is then suspended and killed at random moments. If no other
 processes belong to GROUP, the mount is also cut off from the network. For this, nft(8) must have the chain `inet cut sent`.
+In the last tenth of the steps, mounts are suspended for longer than their terms, and no locks are taken.
 """
 
 import contextlib
@@ -76,14 +77,17 @@ class Faults(multiprocessing.Process):
 
     # The mean time between two faults in seconds.
     EVERY = 2
-    # While a client is silent for longer than its term of 2 s, others may see its files as they were (protocol LE10).
+    # While a client is silent for longer than its term of 2 s, others are refused the locks that it manages (protocol LE9).
     SUSPENDED_MAX = 1.2
+    # The limit after `are_long` is set. What a client has closed or synced is seen however long it is silent (protocol CL11).
+    LONG_SUSPENDED_MAX = 5
     # TCP sends lost packets again after 0.2, 0.6 and 1.4 s.
     CUT_MAX = 0.6
 
     def __init__(self, parents, seed):
         super().__init__(daemon=True)
         self.parents, self.draw, self.ended = parents, random.Random(seed), multiprocessing.Event()
+        self.are_long = multiprocessing.Event()
         self.counts = {"suspended": 0, "killed": 0, "cut off": 0}
         self.result = multiprocessing.SimpleQueue()
 
@@ -106,7 +110,7 @@ class Faults(multiprocessing.Process):
                 self.counts["killed"] += 1
                 continue
             send(serving[-1], signal.SIGSTOP)
-            self.ended.wait(self.draw.uniform(0.05, self.SUSPENDED_MAX))
+            self.ended.wait(self.draw.uniform(0.05, self.LONG_SUSPENDED_MAX if self.are_long.is_set() else self.SUSPENDED_MAX))
             send(serving[-1], signal.SIGCONT)
             self.counts["suspended"] += 1
         self.result.put(self.counts)
@@ -131,8 +135,9 @@ def nft(*arguments):
 class Change:
     """A random change, which can be made in several places. `handles` are the numbers of the files that stay open."""
 
-    def __init__(self, draw, handles, number, is_large):
+    def __init__(self, draw, handles, number, is_large, may_lock):
         kinds = [kind for kind in KINDS if handles or kind not in ("put", "add", "cut", "lock", "close")]
+        kinds = [kind for kind in kinds if may_lock or kind != "lock"]
         self.kind = draw.choices(kinds, [KINDS[kind] for kind in kinds])[0]
         if self.kind == "open" and len(handles) == OPEN_MAX:
             self.kind = "close"
@@ -245,7 +250,9 @@ def main():
     for step in range(steps):
         if step and step % 10_000 == 0:
             print(f"{step} of {steps} changes", flush=True)
-        change = Change(draw, list(here), step, len(right) > TREE_MAX)
+        if parents and step == steps * 9 // 10:
+            faults.are_long.set()
+        change = Change(draw, list(here), step, len(right) > TREE_MAX, not faults.are_long.is_set())
         place = places.get(change.handle) if change.kind in ("put", "add", "cut", "lock", "close") else None
         if place is None:
             place = draw.randrange(len(mounts))

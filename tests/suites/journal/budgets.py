@@ -1,4 +1,4 @@
-"""What everyday programs wait for, and what a commit costs (protocol CC4 to CC7, JN1 to JN4)."""
+"""What everyday programs wait for, and what a commit costs (protocol CC4 to CC7, CL11 to CL14)."""
 
 import os
 import re
@@ -12,33 +12,33 @@ from suite import PYTHON, penstock, put, run, start_substitute
 
 FILES = 200
 CHANGES = "create mkdir symlink link unlink rmdir rename open close sync set_attr set_xattr remove_xattr reserve thaw".split()
-# Each with the commits that it may wait for, for each file.
+# Each with the commits that it may wait for, for each file: the create, the report at the close, and each change after the close.
 PROGRAMS = {
-    "tar": (1.3, "tar xf tree.tar -C $0"),
-    "cp -r": (1.3, "cp -r tree/. $0"),
-    "cp -a": (1.3, "cp -a tree/. $0"),
-    "copytree": (1.3, f"{PYTHON} -c 'import shutil, sys; shutil.copytree(\"tree\", sys.argv[1], dirs_exist_ok=True)' $0"),
-    "rsync -a": (2.3, "rsync -a tree/ $0"),
-    "unzip": (1.3, "unzip -q tree.zip -d $0"),
-    "git": (1.3, "git --git-dir repository --work-tree $0 checkout-index --all"),
-    "pip": (1.3, "pip3 install -q --no-index --no-compile --prefix $0 tree-1-py3-none-any.whl"),
-    "cpio": (1.3, "cd tree; find . | cpio -pdm --quiet $0"),
-    "install": (1.3, "cd tree; for it in *; do install -Dp -m 755 -t $0/$it $it/*; done"),
-    "tarfile": (1.3, f"{PYTHON} -m tarfile -e tree.tar $0"),
+    "tar": (2.3, "tar xf tree.tar -C $0"),
+    "cp -r": (2.3, "cp -r tree/. $0"),
+    "cp -a": (2.3, "cp -a tree/. $0"),
+    "copytree": (5.3, f"{PYTHON} -c 'import shutil, sys; shutil.copytree(\"tree\", sys.argv[1], dirs_exist_ok=True)' $0"),
+    "rsync -a": (5.3, "rsync -a tree/ $0"),
+    "unzip": (3.3, "unzip -q tree.zip -d $0"),
+    "git": (2.3, "git --git-dir repository --work-tree $0 checkout-index --all"),
+    "pip": (2.8, "pip3 install -q --no-index --no-compile --prefix $0 tree-1-py3-none-any.whl"),
+    "cpio": (2.3, "cd tree; find . | cpio -pdm --quiet $0"),
+    "install": (3.3, "cd tree; for it in *; do install -Dp -m 755 -t $0/$it $it/*; done"),
+    "tarfile": (5.3, f"{PYTHON} -m tarfile -e tree.tar $0"),
 }
 
 
 def awaited(cluster):
-    counts = {it: cluster.metric("mount", "client_awaited_requests_total", f'"meta.{it}"') for it in CHANGES}
-    return counts | {"journal": cluster.metric("mount", "client_awaited_requests_total", '"journal"')}
+    return {it: cluster.metric("mount", "client_awaited_requests_total", f'"meta.{it}"') for it in CHANGES}
 
 
-def expect(cluster, name, budget, count, work):
+def expect(cluster, name, budget, count, work, closes):
+    """`closes` is the number of files whose sessions end in the background."""
     commits = lambda: cluster.metric("meta", "kv_commits_total")
     before, began, all_before = awaited(cluster), time.monotonic(), commits()
     work()
     waits = {reason: it - before[reason] for reason, it in awaited(cluster).items() if it > before[reason]}
-    others = (commits() - all_before - sum(waits.values())) / (time.monotonic() - began)
+    others = max(0, commits() - all_before - sum(waits.values()) - closes) / (time.monotonic() - began)
     print(f"  {name}: waits for {sum(waits.values()) / count:.2f} commits; {others:.0f} others a second")
     assert 0 < sum(waits.values()) <= budget * count and others <= 100, waits
 
@@ -74,16 +74,17 @@ def programs():
                     (top / str(number)).mkdir()
                     if top == managed:
                         penstock("snapshot", "create", managed, f"before-{number}")
-                    expect(cluster, f"{store}, {top.name}, {name}", budget, FILES, lambda: run("sh", "-c", command, top / str(number)))
+                    expect(cluster, f"{store}, {top.name}, {name}", budget, FILES, lambda: run("sh", "-c", command, top / str(number)), FILES)
                     assert contents(top / str(number)) == contents(Path("tree"))
 
 
 def transactions():
     with Measured() as cluster:
-        for mode, budget in ("delete", 3.1), ("wal", 1.1):
+        # With a rollback journal, a transaction creates it, syncs it twice, syncs the database, and removes the journal.
+        for mode, budget, closes in ("delete", 5.1, 200), ("wal", 1.1, 0):
             database = sqlite3.connect(cluster.mount / mode, isolation_level=None)
             database.executescript(f"pragma journal_mode = {mode}; pragma synchronous = full; create table t (it)")
-            expect(cluster, f"SQLite, {mode}", budget, 200, lambda: [database.execute("insert into t values (1)") for _ in range(200)])
+            expect(cluster, f"SQLite, {mode}", budget, 200, lambda: [database.execute("insert into t values (1)") for _ in range(200)], closes)
             database.close()
 
 
@@ -101,9 +102,10 @@ def creates(count=2000):
         before = counts()
         for number in range(count):
             os.close(os.open(str(number), os.O_CREAT | os.O_WRONLY))
-        costs = [round((now - then) / count, 1) for then, now in zip(before, counts())]
+        # The create is one commit, and the end of its session another.
+        costs = [round((now - then) / (2 * count), 1) for then, now in zip(before, counts())]
         os.chdir(cluster.dir.parent)
-        print("  a create: {} context switches, {} KiB in the logs of the disks; allocations: {} mount, {} meta, {} storage".format(*costs))
+        print("  a commit: {} context switches, {} KiB in the logs of the disks; allocations: {} mount, {} meta, {} storage".format(*costs))
         assert all(0 < cost <= budget for cost, budget in zip(costs, (34, 20, 80, 150, 320)))
 
 

@@ -1,4 +1,4 @@
-"""A copy notes each call that has returned, while its mount or a server fails (protocol JN5 to JN8)."""
+"""A copy notes each call that has returned, while its mount or a server fails (protocol CL11 and CL14)."""
 
 import itertools
 import os
@@ -48,9 +48,11 @@ class Copy:
                 if number % 9 == 0:
                     os.fsync(file)
                     calls.add("fsync")
-                    # An fsync also commits the attributes of other files.
-                    for earlier in range(max(0, number - 9), number):
-                        self.calls[earlier].add("committed")
+                # These changes can be deferred until the close.
+                for name in list(steps)[: 3 * (number % 2)]:
+                    steps.pop(name)()
+                    calls.add(name)
+            calls.add("close")
             for name, step in steps.items():
                 step()
                 calls.add(name)
@@ -65,10 +67,13 @@ class Copy:
             path = path if "rename" in calls or path.exists() else top / f".{number}"
             data, it = path.read_bytes(), path.stat()
             seen = self.name, number, calls, len(data), it
-            assert data == content(number) or not data and self.is_dead and "fsync" not in calls, seen
+            assert data == content(number) or not data and self.is_dead and not calls & {"fsync", "close"}, seen
             assert "lock up" not in calls or it.st_mode & 0o777 == 0o600, seen
-            if not self.is_dead or "committed" in calls:
-                assert (it.st_uid, it.st_gid, it.st_mtime, it.st_mode & 0o777) == (7, 8, number, 0o600 if "lock up" in calls else 0o644), seen
+            if "close" in calls:
+                assert "utime" not in calls or it.st_mtime == number, seen
+                assert "chown" not in calls or (it.st_uid, it.st_gid) == (7, 8), seen
+                # The host may have died in the call that locks the file up.
+                assert "open up" not in calls or it.st_mode & 0o777 in (0o644, 0o600 if number % 7 == 3 else 0o644), seen
         # The dead host keeps its locks for a while.
         database = sqlite3.connect(f"file:{top}/database?vfs=unix-none", uri=True)
         assert database.execute("select count(*) from t").fetchone()[0] - self.rows in (0, int(self.is_dead))
@@ -79,7 +84,7 @@ def disturb(top, name, end):
     """What another host does meanwhile."""
     while not end.wait(0.3):
         for path in sorted((top / name).glob("[0-9]*"), key=lambda it: int(it.name))[-2:]:
-            assert path.read_bytes() in (b"", content(int(path.name)))
+            assert path.read_bytes() == content(int(path.name))
         put(top / "other", b"other")
         (top / "other").unlink()
         # These commands fail in a long outage.

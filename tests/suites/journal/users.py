@@ -1,4 +1,4 @@
-"""Random operations of several users have the same results with and without the journal (protocol JN2)."""
+"""Random operations of several users have the same results with and without deferred edits (protocol CL14)."""
 
 import os
 import random
@@ -81,12 +81,12 @@ def same_results(files=1000 if IS_LONG else 120):
                 results.append([])
                 for seed in range(SEED, SEED + files):
                     results[-1].append([seed, *history(f"{name}/{name}/{seed % 3}", seed)])
-                # This fails if the server has refused an entry.
+                # This fails if an edit is lost.
                 penstock("umount", name)
                 for it in results[-1]:
                     it.append(as_user(0, lambda: shown(top / f"{it[0] % 3}/{it[0]}")))
-            for without, with_journal in zip(*results):
-                assert without == with_journal, f"grant {grant}:\n{without}\n{with_journal}"
+            for without, deferred in zip(*results):
+                assert without == deferred, f"grant {grant}:\n{without}\n{deferred}"
 
 
 ALL = [same_results]

@@ -9,22 +9,21 @@ from pathlib import Path
 
 from plugin import MIB, capability, refused
 from suite import PROGRAM, PYTHON, admin, run, until
-from world import TOOLS, Node, World, compile_c, fails_with
+from world import TOOLS, Node, World, compile_c, fails_with, leave_unsynced
 
-WRITER = """
-import os, time
+LOCKER = """
+import fcntl, os, time
 for number in range(700):
-    os.mkdir(f"/mnt/{number}")
-    os.write(os.open(f"/mnt/{number}/file", os.O_WRONLY | os.O_CREAT), b"x")
-print("written", flush=True)
+    fcntl.lockf(os.open(f"/mnt/{number}", os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX)
+print("locked", flush=True)
 time.sleep(600)
 """
-# Opens files of which a suspended mount has the write lease, with more threads than a user has permits.
+# Asks for locks that a suspended mount manages (protocol LE9). Each question holds a permit for 2 s, so the last ones wait for over a minute.
 FLOOD = """
-import os, threading, time
+import fcntl, os, struct, threading, time
 threading.stack_size(1 << 18)
-for number in range(700):
-    threading.Thread(target=lambda path=f"/mnt/{number}/file": open(path).read(), daemon=True).start()
+for file in [os.open(f"/mnt/{number}", os.O_RDONLY) for number in range(700)]:
+    threading.Thread(target=fcntl.fcntl, args=[file, fcntl.F_GETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0)], daemon=True).start()
 print("flooding", flush=True)
 time.sleep(600)
 """
@@ -42,7 +41,7 @@ time.sleep(600)
 
 def start():
     world = World("--storage", "1", "--replicas", "1", "--kv", "embedded")
-    world.node = Node(world.key)
+    world.node = Node(world.key, mount_options=["-o", "requests=16"])
     world.reader = compile_c("tests/suites/capi/example.c", Path("reader").absolute())
     for name in ["a", "b"]:
         world.csi.create(name, 64 * MIB)
@@ -116,9 +115,9 @@ def test_root_in_a_pod_fills_all_that_it_can_and_another_pod_works(world):
     assert f"refused {-errno.EMFILE} " in rings.log.read_text(), rings.log.read_text()
     assert reads_through_rings(world, "b", "/mnt/secret") == "of b"
 
-    writer = Node(world.key)
-    writer.start_program(writer.publish("greedy"), [PYTHON, "-c", WRITER]).until_logged("written")
-    writer.mount.signal_all(signal.SIGSTOP)
+    locker = Node(world.key)
+    locker.start_program(locker.publish("greedy"), [PYTHON, "-c", LOCKER]).until_logged("locked")
+    locker.mount.signal_all(signal.SIGSTOP)
     flood = node.start_program(target, [PYTHON, "-c", FLOOD])
     flood.until_logged("flooding")
     # The pod has no permit left, so even a request about other files waits.
@@ -140,7 +139,7 @@ def test_root_in_a_pod_fills_all_that_it_can_and_another_pod_works(world):
     took = time.monotonic() - began
     assert reads_through_rings(world, "b", "/mnt/secret") == "of b"
     assert probes[-1].process.poll() is None, f"the flood has ended within {time.monotonic() - began:.1f} s"
-    writer.mount.signal_all(signal.SIGCONT)
+    locker.mount.signal_all(signal.SIGCONT)
     probes[-1].process.wait(60)
     return f"{rings.log.read_text().split()[-1]} rings; the other pod made and removed 50 files in {took:.2f} s"
 
@@ -154,7 +153,7 @@ def test_a_new_key_waits_for_unwritten_data_and_must_work(world):
     target = node.publish("waiting")
     # The namespace of this cluster is not on the chains, so names can still be changed.
     world.dev("kill", "storage-1")
-    writer = node.start_program(target, ["sh", "-c", "exec 3>/mnt/file; printf unsynced >&3; echo written; exec sleep 600"], has_rings=False)
+    writer = node.start_program(target, leave_unsynced("/mnt/file", "unsynced"), has_rings=False)
     writer.until_logged("written")
     writer.kill()
     node.csi.unpublish("waiting", target)

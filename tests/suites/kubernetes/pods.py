@@ -13,7 +13,7 @@ from statistics import median
 
 from plugin import refused
 from suite import PROGRAM, admin, run, until
-from world import NUMBERS, Node, World, compile_c, fails_with
+from world import NUMBERS, Node, World, compile_c, fails_with, leave_unsynced
 
 KILLS, UPGRADES = 20, 20
 BLOCK, BLOCKS = 128 << 10, 8
@@ -110,7 +110,7 @@ def test_both_pods_are_upgraded_together(world):
 def test_sigterm_writes_the_buffers_and_programs_wait_for_the_next_pod(world):
     node = Node(world.key)
     program = Program(world, node)
-    node.start_program(program.target, ["sh", "-c", "exec 3>/mnt/unsynced; printf buffered >&3; echo written; exec sleep 600"]).until_logged("written")
+    node.start_program(program.target, leave_unsynced("/mnt/unsynced", "buffered")).until_logged("written")
     node.mount.stop()
     assert "all buffers are written" in node.mount.log.read_text() and not node.csi.is_ready()
     assert "no process serves" in node.csi.stats(program.name, program.target).volume_condition.message

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from plugin import EPHEMERAL, Plugin
-from suite import PROGRAM, TOP, admin, fileset, run, start_cluster, until
+from suite import PROGRAM, PYTHON, TOP, admin, fileset, run, start_cluster, until
 
 DRIVER = Path(PROGRAM).with_name("penstock-csi")
 TOOLS = Path(os.environ["SUITE_TOOLS"])
@@ -67,14 +67,20 @@ class Pod:
         until(f"{words!r} in {self.log}", lambda: words in self.log.read_text())
 
 
+def leave_unsynced(path, text):
+    """A command that writes a file and keeps it open. A shell would close a copy of the descriptor, which waits until the data is stored."""
+    code = f"file = os.open({path!r}, os.O_WRONLY | os.O_CREAT); os.write(file, {text.encode()!r}); print('written', flush=True); time.sleep(600)"
+    return [PYTHON, "-c", f"import os, time; {code}"]
+
+
 class Node:
-    def __init__(self, key, options=()):
+    def __init__(self, key, options=(), mount_options=()):
         self.key, self.options, self.kubelet = key, options, Path(f"kubelet{next(NUMBERS)}").absolute()
         share(self.kubelet)
         self.directory, self.socket = self.kubelet / "plugin", self.kubelet / "socket/csi.sock"
         (self.directory / "rings").mkdir(parents=True)
         self.socket.parent.mkdir()
-        self.mount = self.start_mount()
+        self.mount = self.start_mount(options=mount_options)
         self.start_driver()
         self.until_ready()
 

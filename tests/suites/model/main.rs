@@ -1,4 +1,4 @@
-//! Checks the rules of the protocol (MS1 to MS9, and GW1) in every state that a tiny cluster can
+//! Checks the rules of the protocol (MS1 to MS8, and GW1) in every state that a tiny cluster can
 //! reach, and that each planted mistake is found. `WAY=1` prints the steps to each mistake.
 //!
 //! Messages and commits take any time. A commit conflicts (`dirty`) if a key that it has read for
@@ -6,7 +6,6 @@
 
 mod forgetting;
 mod marks;
-mod writers;
 
 use std::{
     collections::{
@@ -107,9 +106,6 @@ fn main() {
                 changes,
             },
         );
-    }
-    for mistake in writers::MISTAKES.into_iter().chain([""]) {
-        is_right &= check("writers", mistake, writers::Writers(mistake));
     }
     for mistake in forgetting::MISTAKES.into_iter().chain([""]) {
         is_right &= check("forgetting", mistake, forgetting::Forgetting(mistake));

@@ -141,9 +141,6 @@ def test_tr6_a_file_stays_while_one_of_its_descriptors_can_write(client, directo
     client.set_cache(directory, max_bytes=MIB)
     with open(mounted / "written", "wb", 0) as file:
         file.write(b"data")
-        # A close reports the length at once only if another client knows the file.
-        client.stat(f"{directory}/written")
-        file.write(b"more")
         os.close(os.dup(file.fileno()))
         # The second one needs the whole cache.
         for name in ("first", "second"):
