@@ -170,8 +170,9 @@ impl Context {
         inode: InodeId,
         request: &M::Request,
     ) -> Result<Inode, Status> {
-        let is_shared =
-            |file: &OpenFile| file.is_dirty() && self.cache.valid(inode, |_, _| ()).is_none();
+        let has_lease =
+            || self.leases().are_granted() && self.cache.valid(inode, |_, _| ()).is_some();
+        let is_shared = |file: &OpenFile| file.is_dirty() && !has_lease();
         let owner = self
             .files
             .get(inode)

@@ -347,6 +347,10 @@ impl OpenFile {
     /// The attributes under this client's lease, with its own writes and edits (protocol CL13).
     /// `None` if a server has to be asked.
     pub(crate) fn own_attributes(&self, leases: &MetaLeases) -> Option<(Inode, Since)> {
+        // A library client only trusts its cache for a while, and hears of no change.
+        if !leases.are_granted() {
+            return None;
+        }
         // First, because bytes leave the buffer after `wrote`.
         let buffered = {
             let buffer = self.buffer.lock();
