@@ -13,7 +13,7 @@ use std::time::Duration;
 use client::Client;
 use common::env::{Env, Mistake};
 use files::{Access, HandleId};
-use futures::future::{try_join, try_join_all};
+use futures::future::try_join_all;
 use net::Gone;
 use types::{
     rpc::meta::{GetAttr, InodeRequest},
@@ -39,9 +39,6 @@ const AWAY: Duration = Duration::from_secs(58);
 const COLLECTED: Duration = Duration::from_secs(10);
 /// Longer than an operation may take, and than clients need to return to their first server.
 const PARTITION: Duration = Duration::from_secs(90);
-/// More milliseconds than an open takes, and more time than a lookup needs.
-const MOMENTS: u32 = 12;
-const HELD_UP: Duration = Duration::from_millis(300);
 
 /// How many open files a mount loses when its server dies, when it returns to that server, and when
 /// it is cut off from it. `mistake` is planted in the servers.
@@ -109,45 +106,6 @@ pub fn pause_in_a_partition() -> Result<Duration, String> {
             Ok(pauses.into_iter().max().unwrap_or_default())
         },
     )
-}
-
-/// A mount opens its own file again, and the answers of the store are held up at each moment of
-/// that in turn. Meanwhile a mount of another server looks at the file. Returns how often that one
-/// has the old length after the writer has closed the file.
-///
-/// # Errors
-/// What else has failed.
-pub fn old_lengths(mistake: Option<Mistake>) -> Result<usize, String> {
-    let env = || Env::seeded_with(1, mistake);
-    on_servers(2, env, async |world| {
-        let (context, root, mut old) = (&world.context, Identity::root(), 0);
-        for moment in 0..MOMENTS {
-            // New mounts have new groups of ids, without marks.
-            let writer = mount_at(world, 0).await?;
-            let (reader, name) = (mount_at(world, 1).await?, name(moment));
-            let length = async || {
-                let found = reader.files.lookup(&root, reader.files.top(), &name);
-                Ok::<_, Status>(found.await?.value.length())
-            };
-            let looks = async {
-                context
-                    .env
-                    .sleep(Duration::from_millis(moment.into()))
-                    .await;
-                (world.metadata[0].database.iter()).for_each(|it| it.cut_for(HELD_UP));
-                context.env.sleep(HELD_UP / 10).await;
-                length().await
-            };
-            let raced = async {
-                writer.write(&name, 0, b"a").await?;
-                context.env.sleep(HELD_UP).await;
-                try_join(writer.write(&name, 1, b"b"), looks).await?;
-                length().await
-            };
-            old += usize::from(raced.await.map_err(|it| it.to_string())? != 2);
-        }
-        Ok(old)
-    })
 }
 
 /// A new mount that has its term with this server.

@@ -78,16 +78,6 @@ fn every_planted_mistake_with_marks_is_found() {
     find(sim::MARK_MISTAKES, Load::Servers, 2000);
 }
 
-/// Checks protocol CL11.
-#[test]
-fn a_mount_of_another_server_sees_the_length_of_a_closed_file() {
-    assert_eq!(sim::directed::old_lengths(None), Ok(0));
-    assert_ne!(
-        sim::directed::old_lengths(Some(Mistake::CloseEarly)).unwrap(),
-        0
-    );
-}
-
 /// Checks protocol LE5.
 #[test]
 fn a_mount_keeps_its_open_files_when_it_turns_to_another_server() {

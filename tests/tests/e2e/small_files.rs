@@ -75,7 +75,8 @@ fn tar_waits_for_little_more_than_two_changes_for_each_file() {
         "{changes:.2} changes for each file, of which {closes:.2} are closes in the background"
     ));
     assert!(
-        (2.0..=2.3).contains(&(changes - closes)) && closes <= (f64::from(FILES) + earlier) / f64::from(FILES),
+        (2.0..=2.3).contains(&(changes - closes))
+            && closes <= (f64::from(FILES) + earlier) / f64::from(FILES),
         "{changes}, {closes}"
     );
     tar("df", SecondMount::new(&cluster).path());
