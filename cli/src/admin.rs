@@ -16,7 +16,7 @@ mod job;
 mod manager;
 mod net;
 mod node;
-mod policy;
+pub(crate) mod policy;
 pub(crate) mod status;
 mod target;
 mod trace;

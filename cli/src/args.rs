@@ -93,6 +93,7 @@ pub(crate) struct StorageArgs {
 
 /// Options of a manager process.
 #[derive(Debug, ClapArgs)]
+#[expect(clippy::struct_excessive_bools, reason = "flags of a command")]
 pub(crate) struct MgmtdArgs {
     #[command(flatten)]
     pub(crate) serve: ServeArgs,
@@ -102,6 +103,11 @@ pub(crate) struct MgmtdArgs {
     /// belongs to a working cluster.
     #[arg(long)]
     pub(crate) bootstrap: bool,
+    /// With --bootstrap: send the content of files in plain text, which is faster and allows RDMA.
+    /// Names stay encrypted. WARNING: everyone who controls the network can then read and change
+    /// files.
+    #[arg(long, requires = "bootstrap")]
+    pub(crate) trusted_network: bool,
     /// After the loss of all managers: make a new one in the empty DIR from what the storage nodes
     /// have stored, and exit. See "Recovering lost managers" in docs/operate/managers.md.
     #[arg(long, requires_all = ["data", "listen", "from"], conflicts_with_all = ["bootstrap", "print_config"])]
@@ -257,9 +263,9 @@ pub(crate) enum DevCommand {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 To start an existing cluster again after `dev down`, a reboot or a crash, run the command with the
-same DIR. The options --storage, --replicas, --meta, --mgmtd, --chains, --bucket and --open apply only
-when the cluster is created. You may edit DIR/<service>/config.toml. The log of a service is
-DIR/logs/<service>.log.")]
+same DIR. The options --storage, --replicas, --meta, --mgmtd, --chains, --bucket, --open and
+--trusted-network apply only when the cluster is created. You may edit DIR/<service>/config.toml. The
+log of a service is DIR/logs/<service>.log.")]
 pub(crate) struct DevUpArgs {
     #[command(flatten)]
     pub(crate) data: DataArgs,
@@ -289,6 +295,10 @@ pub(crate) struct DevUpArgs {
     /// process has a key, and only these processes can connect.
     #[arg(long)]
     pub(crate) open: bool,
+    /// Send the content of files in plain text, which is faster and allows RDMA. Names stay
+    /// encrypted.
+    #[arg(long, conflicts_with = "open")]
+    pub(crate) trusted_network: bool,
     /// How the mount transfers data to and from the storage nodes. An existing cluster keeps its
     /// choice unless this is given [default: tcp].
     #[arg(long, value_enum)]

@@ -2,6 +2,7 @@
 
 mod accept;
 mod bundle;
+mod encryption;
 mod finding;
 mod host;
 mod servers;
@@ -41,6 +42,10 @@ pub(crate) struct DoctorArgs {
     /// A disk of a storage node to check. Can be repeated.
     #[arg(long, value_name = "DIR")]
     disk: Vec<PathBuf>,
+    /// The cluster file of FoundationDB, to check that it uses TLS [default: that of the metadata
+    /// server of this machine].
+    #[arg(long, value_name = "FILE", env = "FDB_CLUSTER_FILE")]
+    fdb_cluster_file: Option<PathBuf>,
     /// Also write, verify and time a temporary file in this directory of a mount, and name slow
     /// storage nodes.
     #[arg(long, value_name = "DIR")]
@@ -81,6 +86,10 @@ pub(crate) async fn run(env: &Env, args: &DoctorArgs) -> anyhow::Result<()> {
     let file = cluster::file(&args.cluster);
     if let Ok(file) = &file {
         findings.extend(servers::reach(env, file).await);
+        findings.extend(encryption::of_cluster(env, file).await);
+    }
+    if is_for(Role::Meta) {
+        findings.extend(encryption::of_foundationdb(args.fdb_cluster_file.clone()));
     }
     if let Some(directory) = &args.accept {
         findings.extend(accept::run(env, directory, args.seconds).await?);

@@ -49,6 +49,7 @@ pub(crate) async fn mgmtd(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
         return Ok(());
     };
     config.bootstrap = args.bootstrap;
+    config.trusted_network |= args.trusted_network;
     if let Some(dir) = &args.serve.data {
         config.bootstrap |= join::manager::take_order_to_found(dir);
         join::manager::enter_group(env, dir, &config)?;

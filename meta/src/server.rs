@@ -423,7 +423,7 @@ impl Links {
             env: self.env.clone(),
             storage: StorageClient::new(
                 &self.env,
-                self.endpoint.for_urgent_calls(),
+                self.endpoint.for_names().clone(),
                 self.routing.clone(),
                 ClientId(self.env.random_u128()),
                 options,

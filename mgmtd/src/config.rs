@@ -11,7 +11,7 @@ use net::protection::Principals;
 use role::StartError;
 use serde::{Deserialize, Serialize};
 use types::{
-    access::{Principal, PublicKey, Role, split_address},
+    access::{Encryption, Principal, PublicKey, Role, split_address},
     id::NodeId,
     timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_LIMIT, OPERATION_LIMIT, SESSION_RENEWAL, exceeds},
 };
@@ -45,6 +45,9 @@ pub struct MgmtdConfig {
     /// Who may connect to a new cluster, in addition to `members`: "PUBLIC KEY" = { name = "ada",
     /// role = "admin" }. Later the group's log contains the list (`penstock admin access`).
     pub access: BTreeMap<String, FirstPrincipal>,
+    /// Whether a new cluster sends the content of files in plain text, and can use RDMA. Later
+    /// `penstock admin access encrypt` changes that.
+    pub trusted_network: bool,
     /// Whether to create a new cluster. This is not in the file, because it is for one start of one
     /// manager.
     #[serde(skip)]
@@ -113,6 +116,7 @@ impl Default for MgmtdConfig {
             members: BTreeMap::new(),
             key: PathBuf::new(),
             access: BTreeMap::new(),
+            trusted_network: false,
             bootstrap: false,
             data: PathBuf::from("mgmtd-data"),
             // openraft logs each attempt to reach a member that is down. The manager itself logs
@@ -268,6 +272,15 @@ impl MgmtdConfig {
             return Err(wrong(reason.to_owned()));
         }
         Ok(principals)
+    }
+
+    /// What a new cluster encrypts.
+    pub(crate) fn first_encryption(&self) -> Encryption {
+        if self.trusted_network {
+            Encryption::Names
+        } else {
+            Encryption::All
+        }
     }
 
     /// How long a confirmed leadership is valid. Members keep to a leader for `election_ms_max`.

@@ -17,9 +17,9 @@ use common::{
 use net::protection::Principals;
 use tokio::sync::Notify;
 use types::{
-    access::{PublicKey, split_address},
+    access::{Encryption, PublicKey, split_address},
     capability::Secret,
-    id::{ClientId, NodeId},
+    id::{ClientId, NodeId, RequestId},
     node::NodeKind,
     release,
     routing::RoutingInfo,
@@ -96,6 +96,14 @@ pub(crate) struct ManagerTimes {
     pub(crate) jobs: JobSettings,
 }
 
+/// How a new cluster is protected.
+#[derive(Debug)]
+pub(crate) struct FirstAccess {
+    /// Who may connect; empty in an open cluster.
+    pub(crate) principals: Principals,
+    pub(crate) encryption: Encryption,
+}
+
 /// Answers the requests to one manager.
 pub(crate) struct Manager {
     env: Env,
@@ -108,8 +116,7 @@ pub(crate) struct Manager {
     membership: Arc<Membership>,
     /// The addresses of the members according to the configuration.
     configured: Mutex<BTreeMap<NodeId, String>>,
-    /// The first list of those who may connect; empty in an open cluster.
-    first_principals: Principals,
+    first: FirstAccess,
     /// Why the new cluster does not exist yet, if this member was started to create it.
     obstacle: Obstacle,
     memory: Mutex<Option<Memory>>,
@@ -169,7 +176,7 @@ impl Manager {
         leadership: Leadership,
         peers: Arc<dyn Peers>,
         membership: Arc<Membership>,
-        first_principals: Principals,
+        first: FirstAccess,
     ) -> Self {
         Self {
             env: env.clone(),
@@ -180,7 +187,7 @@ impl Manager {
             peers,
             membership,
             configured: Mutex::default(),
-            first_principals,
+            first,
             obstacle: Obstacle::default(),
             memory: Mutex::default(),
             removed: AtomicBool::new(false),
@@ -218,27 +225,28 @@ impl Manager {
         let Some(id) = self.membership.cluster() else {
             return false;
         };
-        // In this order, a cluster that has a name will never get a first list.
-        let mut named = Ok(Outcome::Done(RoutingVersion(0)));
-        if !self.first_principals.is_empty() {
-            let first = Command::Protect(self.first_principals.clone());
-            named = self.propose(first, deadline).await;
+        // In this order, a cluster that has a name is protected as it should be, and will never get
+        // a first list.
+        let mut commands = Vec::new();
+        if !self.first.principals.is_empty() {
+            commands.push(Command::Protect(self.first.principals.clone()));
+            commands.push(Command::Act {
+                action: Action::Encrypt(self.first.encryption),
+                asked: Asked {
+                    client: ClientId(id.0),
+                    request: RequestId(0),
+                },
+            });
         }
-        if named.is_ok() {
-            named = self
-                .propose(
-                    Command::Found {
-                        id,
-                        level: release::level(),
-                    },
-                    deadline,
-                )
-                .await;
+        let level = release::level();
+        commands.push(Command::Found { id, level });
+        for command in commands {
+            if let Err(error) = self.propose(command, deadline).await {
+                tracing::warn!(%error, "cannot put the id of the cluster into the log yet");
+                return false;
+            }
         }
-        if let Err(error) = &named {
-            tracing::warn!(%error, "cannot put the id of the cluster into the log yet");
-        }
-        named.is_ok()
+        true
     }
 
     /// Waits for news that may lead to a decision.

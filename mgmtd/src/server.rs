@@ -39,7 +39,7 @@ pub use self::recover::{RecoverError, Recovered, Recovery, recover};
 use self::{access_list::AccessList, heartbeat::Heartbeats, reports::ToLeader, service::NetPeers};
 use crate::{
     config::MgmtdConfig,
-    manager::{Manager, ManagerTimes, bootstrap::Bootstrap, keeper},
+    manager::{FirstAccess, Manager, ManagerTimes, bootstrap::Bootstrap, keeper},
     raft::{
         RaftMember, RaftStartError, leadership,
         leadership::Leadership,
@@ -142,7 +142,10 @@ pub fn serve_on(
             leadership.clone(),
             peers.clone(),
             membership.clone(),
-            first.clone(),
+            FirstAccess {
+                principals: first.clone(),
+                encryption: config.first_encryption(),
+            },
         );
         let access = endpoint.protection().map(|protection| AccessList {
             env: env.clone(),

@@ -20,6 +20,7 @@ use types::{
         storage::{ForwardAll, ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate},
     },
     status::Status,
+    stored_namespace,
 };
 
 type Answer = Result<ForwardReply, Status>;
@@ -86,7 +87,8 @@ impl Forwards {
 
     /// Sends a change to this node once.
     pub(crate) async fn forward(self: &Arc<Self>, node: NodeId, outgoing: Outgoing) -> Answer {
-        if outgoing.bytes() > SMALL_MAX {
+        // The chunks of the namespace have other connections than a batch.
+        if outgoing.bytes() > SMALL_MAX || stored_namespace::owns(outgoing.request.chunk.inode) {
             return Box::pin(self.send_alone(&outgoing)).await;
         }
         let (done, answer) = oneshot::channel();
@@ -118,6 +120,7 @@ impl Forwards {
             ..Bulk::default()
         };
         self.endpoint
+            .for_chunks_of(request.chunk.inode)
             .call::<ForwardUpdate>(address, caller, request, bulk, *until)
             .await
             .result

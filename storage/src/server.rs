@@ -47,9 +47,6 @@ use crate::{
 /// The most disks that one node can have: `DiskIndex` is a byte.
 const DISKS_MAX: usize = 256;
 
-/// The tag of a node that has an RDMA card, for `penstock status`.
-const TAG_RDMA: &str = "rdma";
-
 /// Why a storage node does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -74,7 +71,7 @@ async fn prepare_rdma(
         partition_key: config.rdma_partition_key,
     });
     if rdma.addresses(env).await.is_ok() {
-        config.tags.push(TAG_RDMA.to_owned());
+        config.tags.push(types::node::TAG_RDMA.to_owned());
         // A buffer that is freed would have to be registered again (protocol HS14).
         buffers.keep_bursts(
             usize::try_from(config.buffer_bytes.saturating_mul(16)).unwrap_or(usize::MAX),

@@ -25,7 +25,7 @@ def fio(file, *options):
 
 def full(chunks=15_000_000):
     for count in 1000, chunks:
-        with Measured("--storage", "1", "--chains", "1", "--kv", "embedded", meta=dict(chunk_size=65536, cleanup_delay_s=1)) as cluster:
+        with Measured("--trusted-network", "--storage", "1", "--chains", "1", "--kv", "embedded", meta=dict(chunk_size=65536, cleanup_delay_s=1)) as cluster:
             run("truncate", "--size", count << 16, file := cluster.mount / "file")
             inode = file.stat().st_ino
             until("the test file of `dev up` to be collected", lambda: cluster.metric("meta", "garbage_chunks") and not cluster.metric("meta", "garbage_entries"), 30, 1)
@@ -43,7 +43,7 @@ def full(chunks=15_000_000):
 
 
 def namespace(files=5_000_000):
-    with Measured("--meta", "2") as cluster:
+    with Measured("--trusted-network", "--meta", "2") as cluster:
         top, parts = cluster.mount, files // 10_000
         cluster.dev("kill", "meta-2")
         put_many(top / "0", 10_000, 0)
@@ -83,7 +83,7 @@ def aged(rounds=40, warm_up=40):
 
 
 def removal(names=160_000):
-    with Measured() as cluster:
+    with Measured("--trusted-network") as cluster:
         for when in "before", "after", "after":
             times = fio(cluster.mount / "file", "--rw=write", "--bs=1m", "--size=1g", "--iodepth=16")["write"]["clat_ns"]["percentile"]
             median, slow = times["50.000000"] / 1e6, times["99.000000"] / 1e6

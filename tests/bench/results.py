@@ -26,7 +26,7 @@ DOCS = TARGET / "trial" if IS_TRIAL else TOP / "docs"
 ROUNDS, SIZE_MIB, FILES, NAMES = (1, 64, 40, 1000) if IS_TRIAL else (3, 256, 1000, 5000)
 SHORT = f"--size {SIZE_MIB} --rounds {ROUNDS} --seconds 1"
 # As in production: each commit of the namespace is durable on a chain, and no memory is shared.
-PRODUCTION = "--storage 3 --replicas 3 --kv chains --transport tcp"
+PRODUCTION = "--storage 3 --replicas 3 --kv chains --transport tcp --trusted-network"
 UNITS = {"bytes_per_second": (" MiB/s", 1 << 20), "per_second": ("/s", 1), "microseconds": (" us", 1)}
 MOUNT = {
     "write_1m_cached": "write 1 MiB, then fsync",

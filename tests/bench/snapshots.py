@@ -114,7 +114,7 @@ if sys.argv[1:2] not in (["large"], ["workspace"], ["copies"]):
     sys.exit(__doc__)
 script("packages", "git:git", "make:make", "gcc:gcc", "rsync:rsync")
 isolate()
-with Cluster("--storage", 3, "--replicas", 3) as cluster:
+with Cluster("--storage", 3, "--replicas", 3, "--trusted-network") as cluster:
     if sys.argv[1] == "large":
         large(cluster.mount, int((sys.argv[2:] or [1_000_000])[0]))
     elif sys.argv[1] == "copies":

@@ -61,8 +61,8 @@ pub(crate) enum AccessVerb {
     },
     /// Choose what is encrypted between the machines. No process has to be restarted.
     Encrypt {
-        /// `names`: everything except the content of files. `all`: the content as well; RDMA is not
-        /// used then.
+        /// `all`: everything, as in a new cluster; RDMA is not used. `names`: everything except the
+        /// content of files, for a trusted network.
         what: Encryption,
     },
     /// Let the servers of an open cluster make keys, and write the cluster file of its first admin.

@@ -133,7 +133,7 @@ async fn check_path(
     print(&report);
     if report.transport != "rdma" && !report.cards.is_empty() {
         bail!(
-            "this machine has an RDMA card, but the connection uses {}; the reason is above or in the log of the server",
+            "this machine has an RDMA card, but the connection uses {}; RDMA needs a trusted network (see `penstock status`), and other reasons are above or in the log of the server",
             report.transport
         );
     }

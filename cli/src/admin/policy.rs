@@ -30,13 +30,18 @@ const ASK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const OPEN: &str = "this cluster is open: everyone who reaches its servers can use it, until `penstock admin access require`";
 
 /// The list of keys, with the policy.
-pub(super) async fn listed(cluster: &Cluster) -> anyhow::Result<PrincipalList> {
+pub(crate) async fn listed(cluster: &Cluster) -> anyhow::Result<PrincipalList> {
     let request = WatchPrincipalsRequest {
         known: RoutingVersion(0),
         wait_ms: 0,
     };
     let listed = cluster.ask::<WatchPrincipals>(&request).await?;
     Ok(listed.unwrap_or_default())
+}
+
+/// Whether everyone who reaches the servers can use the cluster.
+pub(crate) fn is_open(list: &PrincipalList) -> bool {
+    list.principals.is_empty() || list.policy.admission == Admission::Everyone
 }
 
 /// Prints the policy, and in an open cluster the processes that have no key.
@@ -103,6 +108,7 @@ pub(super) async fn start(cluster: &Cluster, file: &Path, json: bool) -> anyhow:
     out::say(&format!(
         "the servers have keys, and {name} has that of `admin`; use this file from now on"
     ));
+    out::say(describe(listed(cluster).await?.policy.encryption));
     show_keyless(&keyless);
     out::say(
         "give each mount a key with `penstock admin access create --keep-root`, and then run `penstock admin access require`",
@@ -168,7 +174,7 @@ pub(super) async fn renew(cluster: &Cluster, name: &String, json: bool) -> anyho
 }
 
 /// Says what is encrypted.
-fn describe(encryption: Encryption) -> &'static str {
+pub(super) fn describe(encryption: Encryption) -> &'static str {
     match encryption {
         Encryption::Names => "encrypted: names; the content of files is sent in plain text",
         Encryption::All => "encrypted: all; RDMA is not used",
@@ -187,20 +193,38 @@ pub(super) async fn encrypt(cluster: &Cluster, what: Encryption, json: bool) -> 
     Ok(())
 }
 
+/// Chooses what is encrypted, as a step of another command. That one prints the JSON.
+pub(super) async fn set_encryption(
+    cluster: &Cluster,
+    what: Encryption,
+    json: bool,
+) -> anyhow::Result<()> {
+    check_confirmed(&cluster.change::<SetEncryption>(&what, CHANGE_LIMIT).await?)?;
+    if !json {
+        out::say(describe(what));
+    }
+    Ok(())
+}
+
 /// Prints the result of a change. Fails if servers have not confirmed it.
 fn report(unconfirmed: &[NodeId], done: &str, json: bool) -> anyhow::Result<()> {
     if json {
         out::json(&unconfirmed)?;
     }
+    check_confirmed(unconfirmed)?;
+    if !json {
+        out::say(done);
+    }
+    Ok(())
+}
+
+fn check_confirmed(unconfirmed: &[NodeId]) -> anyhow::Result<()> {
     if !unconfirmed.is_empty() {
         let nodes: Vec<String> = unconfirmed.iter().map(ToString::to_string).collect();
         bail!(
             "the change was made, but these nodes have not confirmed it, and continue as before until they reach a manager: {}",
             nodes.join(", ")
         );
-    }
-    if !json {
-        out::say(done);
     }
     Ok(())
 }

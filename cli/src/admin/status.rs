@@ -8,14 +8,16 @@ use clap::Args as ClapArgs;
 use common::env::Env;
 use serde::Serialize;
 use types::{
+    access::Encryption,
     data_set::{DataSet, DataSetUse},
     fileset::Transfer,
     health::{ChainCount, Check, Kind, Overview, Severity},
     id::NodeId,
-    node::{Node, NodeKind, NodeStatus},
+    node::{Node, NodeKind, NodeStatus, TAG_RDMA},
     report::MetaState,
     routing::RoutingInfo,
     rpc::{
+        access::PrincipalList,
         meta::{LastBackup, ListDataSets, ListUploads},
         mgmtd::{GetOverview, GetSpace, ManagersReply, SpaceReply},
     },
@@ -23,7 +25,7 @@ use types::{
     upload::Upload,
 };
 
-use super::word;
+use super::{policy, word};
 use crate::{
     cluster::{self, Cluster, ClusterArgs},
     error::{FAILED, SaidElsewhere},
@@ -59,6 +61,8 @@ struct Report {
     nodes: Vec<KindCount>,
     /// Storage nodes that can use RDMA. Clients with a card then use it.
     rdma_nodes: usize,
+    /// What is encrypted; `None` in an open cluster.
+    encryption: Option<Encryption>,
     /// The metadata servers that have reported lately.
     metadata_servers: Vec<MetaView>,
     chains: ChainCount,
@@ -145,6 +149,7 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, &cluster::file(&args.cluster)?)?;
     let managers = cluster.managers().await?;
     let routing = cluster.routing().await?;
+    let list = policy::listed(&cluster).await?;
     let space = cluster.ask::<GetSpace>(&()).await?;
     let backup = cluster.ask_meta::<LastBackup>(&routing, &(), BACKUP_LIMIT);
     let backup = backup.await;
@@ -183,7 +188,7 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
             url: format!("http://{}/", it.admin_address),
             host: it.name,
         }),
-        ..build_report(&managers, &routing, &space, overview)
+        ..build_report(&managers, &routing, &space, &list, overview)
     };
     if args.json {
         out::json(&report)?;
@@ -296,6 +301,7 @@ fn build_report(
     managers: &ManagersReply,
     routing: &RoutingInfo,
     space: &SpaceReply,
+    list: &PrincipalList,
     overview: Overview,
 ) -> Report {
     let Overview {
@@ -325,9 +331,13 @@ fn build_report(
         }
     };
     let replicas = space.replicas.max(1);
-    let has_rdma = |node: &&Node| node.tags.iter().any(|tag| tag == "rdma");
+    let has_rdma = |node: &&Node| node.tags.iter().any(|tag| tag == TAG_RDMA);
     Report {
-        rdma_nodes: routing.nodes.values().filter(has_rdma).count(),
+        rdma_nodes: match list.policy.encryption {
+            Encryption::Names => routing.nodes.values().filter(has_rdma).count(),
+            Encryption::All => 0,
+        },
+        encryption: (!policy::is_open(list)).then_some(list.policy.encryption),
         healthy: problems.is_empty(),
         transfers,
         problems,
@@ -393,6 +403,13 @@ fn print(report: &Report) {
     out::say(&match report.rdma_nodes {
         0 => "network   TCP".to_owned(),
         count => format!("network   RDMA with {count} storage nodes, TCP with others"),
+    });
+    out::say(&match report.encryption {
+        Some(what) => format!("access    only listed keys; {}", policy::describe(what)),
+        None => {
+            "access    OPEN: everyone who reaches a server can read, change and remove everything"
+                .to_owned()
+        }
     });
     if let Some(PageView { url, host }) = &report.page {
         out::say(&format!("page      {url} on {host}"));

@@ -6,20 +6,24 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::bail;
-use clap::Subcommand;
+use clap::{Args as ClapArgs, Subcommand};
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use types::{
-    access::host_of,
+    access::{Encryption, host_of},
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
-    release::RELEASE,
+    release::{CLOSED_BY_DEFAULT, RELEASE},
     routing::RoutingInfo,
-    rpc::mgmtd::FinishUpgrade,
+    rpc::{
+        access::PrincipalList,
+        mgmtd::{FinishUpgrade, GetLevel},
+    },
     target::PublicState,
 };
 
-use crate::{cluster::Cluster, out};
+use super::policy;
+use crate::{cluster::Cluster, error::Usage, out};
 
 /// How many servers are asked at a time.
 const PARALLEL: usize = 64;
@@ -49,7 +53,40 @@ pub(crate) enum UpgradeVerb {
         wait: bool,
     },
     /// Let the cluster use what the new release has added. Servers cannot go back afterwards.
-    Finish,
+    Finish(FinishArgs),
+}
+
+#[derive(Debug, Clone, Copy, Default, ClapArgs)]
+#[command(after_help = "\
+A cluster of release 0.3.0 needs --encrypt or --trusted-network, unless it encrypts everything already.")]
+pub(crate) struct FinishArgs {
+    /// Encrypt everything from now on, like a new cluster. RDMA is not used then.
+    #[arg(long, conflicts_with = "trusted_network")]
+    encrypt: bool,
+    /// Continue to send the content of files in plain text, and to use RDMA.
+    #[arg(long)]
+    trusted_network: bool,
+}
+
+impl FinishArgs {
+    /// What the cluster is to encrypt from now on; `None` if that stays as it is.
+    ///
+    /// # Errors
+    /// When a cluster with this level still has a default of release 0.3.0, and no flag confirms
+    /// or replaces it (protocol AU25).
+    fn choice(self, list: &PrincipalList, level: u16) -> Result<Option<Encryption>, Usage> {
+        let (is_old, has_keys) = (level < CLOSED_BY_DEFAULT, !list.principals.is_empty());
+        let refuse = |text: &str| Err(Usage(text.to_owned()));
+        match (self.encrypt, self.trusted_network) {
+            (true, _) => Ok(Some(Encryption::All)),
+            (_, true) => Ok(has_keys.then_some(Encryption::Names)),
+            _ if is_old && has_keys && list.policy.encryption == Encryption::Names => refuse(
+                "this cluster sends the content of files in plain text; add --encrypt, which ends the use of RDMA, or \
+                 --trusted-network to continue as before",
+            ),
+            _ => Ok(None),
+        }
+    }
 }
 
 /// The release of each server that has answered.
@@ -84,7 +121,7 @@ pub(super) async fn run(cluster: &Cluster, verb: UpgradeVerb, json: bool) -> any
     match verb {
         UpgradeVerb::List => list(cluster, json).await,
         UpgradeVerb::Next { wait } => next(cluster, wait, json).await,
-        UpgradeVerb::Finish => finish(cluster, json).await,
+        UpgradeVerb::Finish(args) => finish(cluster, args, json).await,
     }
 }
 
@@ -232,13 +269,17 @@ fn check_chains(routing: &RoutingInfo, node: NodeId) -> Result<(), String> {
     types::stopping::check_groups(routing, &[node], &[], true).map(drop)
 }
 
-async fn finish(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+async fn finish(cluster: &Cluster, args: FinishArgs, json: bool) -> anyhow::Result<()> {
     let (_, releases) = survey(cluster).await?;
     if let Some((id, release)) = releases.iter().find(|(_, release)| *release != RELEASE) {
         bail!(
             "node {id} has release {}, and this program has {RELEASE}; see `penstock admin upgrade --help`",
             release.escape_debug()
         );
+    }
+    let level = cluster.ask::<GetLevel>(&()).await?;
+    if let Some(what) = args.choice(&policy::listed(cluster).await?, level)? {
+        policy::set_encryption(cluster, what, json).await?;
     }
     cluster.ask::<FinishUpgrade>(&()).await?;
     if json {
@@ -331,6 +372,39 @@ mod tests {
             Some(id.0)
         };
         std::iter::from_fn(next).collect()
+    }
+
+    fn list_with(encryption: Encryption) -> PrincipalList {
+        let admin = types::access::Principal {
+            name: "admin".to_owned(),
+            role: types::access::Role::Admin,
+            node: None,
+            invited: false,
+        };
+        let mut list = PrincipalList::default();
+        list.principals
+            .insert(types::access::PublicKey([1; 32]), admin);
+        list.policy.encryption = encryption;
+        list
+    }
+
+    /// Checks protocol AU25.
+    #[test]
+    fn only_an_old_cluster_with_plain_content_needs_a_choice() {
+        let (plain, none) = (list_with(Encryption::Names), FinishArgs::default());
+        assert!(none.choice(&plain, 1).unwrap_err().0.contains("--encrypt"));
+        assert_eq!(none.choice(&plain, 2).unwrap(), None);
+        assert_eq!(none.choice(&list_with(Encryption::All), 1).unwrap(), None);
+        let encrypt = FinishArgs {
+            encrypt: true,
+            ..none
+        };
+        assert_eq!(encrypt.choice(&plain, 1).unwrap(), Some(Encryption::All));
+        let trust = FinishArgs {
+            trusted_network: true,
+            ..none
+        };
+        assert_eq!(trust.choice(&plain, 1).unwrap(), Some(Encryption::Names));
     }
 
     /// Checks protocol OP20 and OP22.

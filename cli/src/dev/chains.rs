@@ -123,6 +123,7 @@ mod tests {
             kv: KvBackend::Embedded,
             bucket: false,
             protected: false,
+            trusted_network: false,
         };
         let mut routing = RoutingInfo::default();
         assert!(obstacle(&routing, &shape).unwrap().starts_with("0 of 1"));

@@ -19,7 +19,7 @@ use super::{
     bucket,
     keys::{self, Keys},
     paths::Paths,
-    state::{FdbLocation, Service, ServiceKind, State},
+    state::{FdbLocation, Service, ServiceKind, Shape, State},
 };
 
 /// Writes the files that are missing.
@@ -53,7 +53,7 @@ pub(crate) fn write_missing(paths: &Paths, state: &State) -> anyhow::Result<()> 
                 _ => paths.data(&service.name),
             };
             let fdb = state.fdb.as_ref();
-            let text = text(service, &data, &managers, &keys, fdb, state.shape.kv);
+            let text = text(service, &data, &managers, &keys, fdb, &state.shape);
             private::create_file(&service.config)
                 .and_then(|mut file| file.write_all(text.as_bytes()))
                 .with_context(|| format!("cannot write {}", service.config.display()))?;
@@ -84,7 +84,7 @@ fn text(
     managers: &[(u32, String)],
     keys: &Keys,
     fdb: Option<&FdbLocation>,
-    kv: crate::args::KvBackend,
+    shape: &Shape,
 ) -> String {
     let word = service.kind.word();
     let mut table = Table::new();
@@ -114,6 +114,9 @@ fn text(
         if !keys.access.is_empty() {
             set("access", keys.access.clone().into());
         }
+        if shape.trusted_network {
+            set("trusted_network", true.into());
+        }
     } else {
         let addresses: Vec<Value> = managers
             .iter()
@@ -133,7 +136,7 @@ fn text(
             fdb.cluster_file.display().to_string().into(),
         );
         set("fdb_prefix", fdb.prefix.clone().into());
-    } else if service.kind == ServiceKind::Meta && kv == crate::args::KvBackend::Embedded {
+    } else if service.kind == ServiceKind::Meta && shape.kv == crate::args::KvBackend::Embedded {
         let embedded = Table::from_iter([("sync".to_owned(), "always".into())]);
         set("embedded", embedded.into());
     }
@@ -177,7 +180,18 @@ mod tests {
                 cluster_file: "/f".into(),
                 prefix: "p/".to_owned(),
             }),
-            crate::args::KvBackend::Fdb,
+            &Shape {
+                storage: 1,
+                replicas: 1,
+                meta: 1,
+                mgmtd: 1,
+                chains: 1,
+                transport: crate::args::Transport::Tcp,
+                kv: crate::args::KvBackend::Fdb,
+                bucket: false,
+                protected: false,
+                trusted_network: true,
+            },
         )
     }
 

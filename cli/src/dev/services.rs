@@ -403,6 +403,7 @@ mod tests {
             kv: KvBackend::Embedded,
             bucket: false,
             protected: false,
+            trusted_network: false,
         };
         let services = plan(&Env::real(), &paths, &shape, Path::new("/m")).unwrap();
         let names: Vec<&str> = services.iter().map(|s| s.name.as_str()).collect();

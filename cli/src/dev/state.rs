@@ -87,6 +87,9 @@ pub(crate) struct Shape {
     /// Whether each process has a key, and only these processes can use the cluster.
     #[serde(default)]
     pub(crate) protected: bool,
+    /// Whether it was created to send the content of files in plain text.
+    #[serde(default)]
+    pub(crate) trusted_network: bool,
 }
 
 /// The state of the whole cluster.
@@ -246,6 +249,7 @@ mod tests {
             kv: KvBackend::Embedded,
             bucket: false,
             protected: false,
+            trusted_network: false,
         };
         let mount = Service {
             name: "mount".to_owned(),

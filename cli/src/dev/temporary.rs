@@ -88,6 +88,8 @@ impl Servers {
             kv: KvBackend::Chains,
             bucket: false,
             protected,
+            // Benchmarks can use RDMA then. `bench access` measures what encryption costs.
+            trusted_network: protected,
         }
     }
 

@@ -132,7 +132,13 @@ fn load_or_plan(env: &Env, args: &DevUpArgs, paths: &Paths) -> anyhow::Result<St
         kv: args.kv.unwrap_or(KvBackend::Chains),
         bucket: args.bucket,
         protected: !args.open,
+        trusted_network: args.trusted_network,
     };
+    if shape.transport == Transport::Rdma && shape.protected && !shape.trusted_network {
+        bail!(Usage(
+            "--transport rdma: RDMA cannot be encrypted; add --trusted-network".to_owned()
+        ));
+    }
     if shape.replicas > storage {
         bail!(Usage(format!(
             "--replicas {}: each replica needs a separate storage node, and there are {storage}; use \
@@ -188,6 +194,11 @@ fn check_shape(args: &DevUpArgs, shape: &Shape) -> anyhow::Result<()> {
     if args.open && shape.protected {
         bail!(
             "this cluster was created without --open; create another cluster with another --data"
+        );
+    }
+    if args.trusted_network && !shape.trusted_network {
+        bail!(
+            "this cluster was created without --trusted-network; omit it, and run `penstock admin access encrypt names`"
         );
     }
     if args.bucket && !shape.bucket {

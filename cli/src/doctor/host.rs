@@ -309,9 +309,13 @@ fn write_cache(disk: &Path) -> Result<&'static str> {
     Ok("the device needs no flushes")
 }
 
+/// Whether this machine has an RDMA card.
+pub(super) fn has_cards() -> bool {
+    fs::read_dir("/sys/class/infiniband").is_ok_and(|it| it.count() > 0)
+}
+
 pub(super) async fn of_cards(env: &Env) -> Vec<Finding> {
-    let has_devices = fs::read_dir("/sys/class/infiniband").is_ok_and(|it| it.count() > 0);
-    let Some(rdma) = Transports::rdma().rdma.filter(|_| has_devices) else {
+    let Some(rdma) = Transports::rdma().rdma.filter(|_| has_cards()) else {
         return vec![Warning.unless("RDMA", Ok(String::from("no card, so TCP is used")), "")];
     };
     let cards = rdma.addresses(env).await.map_err(anyhow::Error::msg);

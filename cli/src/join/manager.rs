@@ -86,6 +86,9 @@ pub(crate) fn found(args: &MgmtdArgs) -> anyhow::Result<()> {
         ("access", access.into()),
     ];
     table.extend(more.map(|(key, value)| (key.to_owned(), value)));
+    if args.trusted_network {
+        table.insert("trusted_network".to_owned(), true.into());
+    }
     if serve.no_start {
         private::create_file(&dir.join(FOUNDING))
             .with_context(|| format!("cannot write in {}", dir.display()))?;

@@ -168,6 +168,7 @@ impl StorageClient {
             );
             match shared
                 .endpoint
+                .for_names()
                 .ask::<RunTask>(address, &caller, request, until)
                 .await
             {

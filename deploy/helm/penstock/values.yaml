@@ -50,7 +50,9 @@ sidecars:
 clusterDomain: cluster.local
 # The class of the volumes with the keys and the state of all servers. By default, the default class of Kubernetes.
 stateClass: ""
-# Gives the storage nodes /dev/infiniband. That makes them privileged.
+# Sends the content of files in plain text, which is faster and allows RDMA. It counts only when the cluster is created.
+trustedNetwork: false
+# Gives the storage nodes /dev/infiniband. That makes them privileged. They use it only in a trusted network.
 rdma: false
 
 mgmtd:

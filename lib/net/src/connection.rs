@@ -55,6 +55,8 @@ pub struct Transports {
     pub threads: Option<common::env::IoThreads>,
     /// The cluster that the process belongs to.
     pub(crate) cluster: ClusterMark,
+    /// Whether its connections stay in TLS also in a trusted network.
+    pub(crate) needs_encryption: bool,
 }
 
 impl Transports {

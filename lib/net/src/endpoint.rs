@@ -12,7 +12,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -29,9 +29,10 @@ use types::{
     access::{at_with_key_of, paths, without_key},
     codec::{self, DecodeError},
     envelope::{ReplyFields, RequestFields},
-    id::{ClientId, ClusterId, RequestId},
+    id::{ClientId, ClusterId, InodeId, RequestId},
     rpc::{Caller, Rpc},
     status::{Detail, Status, StatusCode},
+    stored_namespace,
     user::Identity,
 };
 
@@ -133,6 +134,7 @@ struct Inner {
     multipaths: Mutex<BTreeMap<String, Arc<multipath::Multipath>>>,
     /// See `take_unanswered`.
     unanswered: Arc<Mutex<BTreeSet<String>>>,
+    for_names: OnceLock<Endpoint>,
 }
 
 /// The most addresses that `take_unanswered` returns.
@@ -152,6 +154,7 @@ impl Endpoint {
         let config = Arc::new(config);
         Self(Arc::new(Inner {
             unanswered: Arc::default(),
+            for_names: OnceLock::new(),
             env: env.clone(),
             multipaths: Mutex::default(),
             pool: Pool::new(
@@ -172,29 +175,50 @@ impl Endpoint {
     /// (protocol BA5).
     #[must_use]
     pub fn for_one_thread(&self) -> Self {
-        self.with_own_connections(Purpose::Thread)
+        self.with_own_connections(Purpose::Thread, &self.0.transports)
     }
 
     /// This endpoint with connections of its own, for the thread of heartbeats. They are still sent
     /// on a connection that has become silent, until there is a new one (protocol M10).
     #[must_use]
     pub fn for_heartbeats(&self) -> Self {
-        self.with_own_connections(Purpose::Heartbeats)
+        self.with_own_connections(Purpose::Heartbeats, &self.0.transports)
     }
 
     /// This endpoint with connections of its own, for requests that must not wait behind others
     /// (protocol FA3).
     #[must_use]
     pub fn for_urgent_calls(&self) -> Self {
-        self.with_own_connections(Purpose::Shared)
+        self.with_own_connections(Purpose::Shared, &self.0.transports)
     }
 
-    fn with_own_connections(&self, purpose: Purpose) -> Self {
+    /// This endpoint with connections of its own, for calls that carry names to or from a storage
+    /// node or mover. They are encrypted also in a trusted network (protocol AU16).
+    pub fn for_names(&self) -> &Self {
+        self.0.for_names.get_or_init(|| {
+            let transports = Transports {
+                needs_encryption: true,
+                ..self.0.transports.clone()
+            };
+            self.with_own_connections(Purpose::Shared, &transports)
+        })
+    }
+
+    /// The endpoint for calls that carry the chunks of a file. The log and the image of the
+    /// namespace consist of names.
+    pub fn for_chunks_of(&self, inode: InodeId) -> &Self {
+        if stored_namespace::owns(inode) {
+            self.for_names()
+        } else {
+            self
+        }
+    }
+
+    fn with_own_connections(&self, purpose: Purpose, transports: &Transports) -> Self {
         let Inner {
             env,
             buffers,
             config,
-            transports,
             unanswered,
             ..
         } = &*self.0;
@@ -212,12 +236,16 @@ impl Endpoint {
                 purpose,
             ),
             unanswered: unanswered.clone(),
+            for_names: OnceLock::new(),
         }))
     }
 
     /// Closes the connections to an address when their calls have ended. A later call connects
     /// again.
     pub fn disconnect(&self, address: &str) {
+        if let Some(for_names) = self.0.for_names.get() {
+            for_names.disconnect(address);
+        }
         self.0.multipaths.lock().remove(address);
         for host in paths(address) {
             self.0.pool.disconnect(&at_with_key_of(host, address));
@@ -589,6 +617,7 @@ impl Endpoint {
             rdma: self.0.transports.rdma.clone(),
             cluster: self.0.transports.cluster.clone(),
             protection: self.0.transports.protection.clone(),
+            needs_encryption: false,
         };
         let host = without_key(listen.strip_prefix("tcp://").unwrap_or(listen));
         let (buffers, threads) = (self.0.buffers.clone(), self.0.transports.threads.clone());

@@ -493,6 +493,9 @@ pub(crate) struct Hello {
     /// From a server, on a connection that has begun with TLS: whether both sides continue in plain
     /// text after this.
     pub(crate) ends_encryption: bool,
+    /// From a client: it sends or asks for names, so a connection that has begun with TLS must stay
+    /// in TLS.
+    pub(crate) needs_encryption: bool,
     /// From a client: it has an RDMA card, also if it does not offer it now.
     pub(crate) has_card: bool,
 }
@@ -504,7 +507,7 @@ impl Hello {
         bytes[2..4].copy_from_slice(&self.version_max.to_le_bytes());
         bytes[4] = self.lane as u8;
         bytes[7] = u8::from(self.has_card);
-        bytes[6] = u8::from(self.ends_encryption);
+        bytes[6] = u8::from(self.ends_encryption) | u8::from(self.needs_encryption) << 1;
         bytes[8..12].copy_from_slice(&self.outstanding_max.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.cluster.to_le_bytes());
         if let Some(Meeting { socket, secret }) = self.meeting {
@@ -541,7 +544,8 @@ impl Hello {
             cluster: u32::from_le_bytes(take(bytes, 12)),
             meeting: Meeting::decode(offer).filter(|_| !is_rdma),
             rdma: RdmaAddress::decode(offer).filter(|_| is_rdma),
-            ends_encryption: bytes[6] != 0,
+            ends_encryption: bytes[6] & 1 != 0,
+            needs_encryption: bytes[6] & 2 != 0,
             has_card: bytes[7] != 0,
         };
         if hello.version_min > hello.version_max {

@@ -329,6 +329,7 @@ impl ConnectOptions {
             rdma: self.transports.rdma.clone(),
             cluster: self.transports.cluster.clone(),
             protection: self.transports.protection.clone(),
+            needs_encryption: self.transports.needs_encryption,
         };
         let host = address.strip_prefix("tcp://").unwrap_or(address);
         framed::connect(context, host, lane, self.memory.as_ref()).await

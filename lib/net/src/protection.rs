@@ -243,8 +243,8 @@ impl Identified {
 pub enum Afterwards {
     /// Everything is encrypted: names of files, and changes of the cluster.
     Encrypted,
-    /// Nothing is encrypted, because encryption takes more processor time than the rest of the
-    /// transfer. The policy of the cluster can overrule this.
+    /// Nothing is encrypted if the cluster trusts its network, unless the client asks for it.
+    /// Encryption takes more processor time than the rest of a transfer.
     Plain,
 }
 

@@ -153,10 +153,11 @@ impl Principal {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Encryption {
-    /// Requests to managers and metadata servers, except over RDMA. Chunks are sent in plain text.
+    /// Everything except the content of files, for a trusted network. The managers' state begins
+    /// with this value, because the logs of release 0.3.0 rely on that.
     #[default]
     Names,
-    /// Everything that is sent over a network. RDMA is not used.
+    /// Everything that is sent over a network. RDMA is not used. New clusters have this.
     All,
 }
 

@@ -176,7 +176,7 @@ kinds! {
     MemoryFull = "memory-full", Error;
     /// No scrub has read all of a disk for twice `scrub_days`.
     ScrubLate = "scrub-late", Warning;
-    /// A host uses TCP with a storage node, although both have an RDMA card.
+    /// RDMA cards are not used: the cluster encrypts everything, or a host has fallen back to TCP.
     RdmaUnused = "rdma-unused", Note;
     /// A file is in use and is no log, so it is uploaded only after it is closed.
     UploadInUse = "upload-in-use", Note;

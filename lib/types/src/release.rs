@@ -8,3 +8,7 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 pub const fn level() -> u16 {
     2
 }
+
+/// From this level on, a cluster is encrypted and protected unless an operator has chosen
+/// otherwise (protocol AU25).
+pub const CLOSED_BY_DEFAULT: u16 = 2;

@@ -428,6 +428,7 @@ async fn send_chunk(
     let caller = node.caller();
     let call = node
         .endpoint
+        .for_chunks_of(chunk.inode)
         .call::<ForwardUpdate>(&address, &caller, &request, bulk, deadline);
     let reply = call.await.result?;
     let expected = meta.map_or((types::version::ChunkVersion(0), 0), |meta| {

@@ -71,6 +71,7 @@ pub(super) async fn read(
     }
     let mut reply = node
         .endpoint
+        .for_chunks_of(chunk.inode)
         .call::<ReadChunks>(&address, &caller, &request, bulk, deadline)
         .await;
     let malformed = || Status::new(StatusCode::Malformed, "the reply does not fit the read");

@@ -181,10 +181,11 @@ def test_helm_refuses_wrong_values_and_renders_no_secret(world):
     ]:
         done = subprocess.run(["helm", "template", "penstock", CHART, "--set", f"image=x,{values}"], capture_output=True, text=True)
         assert done.returncode and words in done.stderr, done.stderr
-    values = "image=x,rdma=true,backup.claim=b,mount.options=threads=2,storageClass.parameters.bytesPerFile=16777216"
+    values = "image=x,rdma=true,trustedNetwork=true,backup.claim=b,mount.options=threads=2,storageClass.parameters.bytesPerFile=16777216"
     first, second = [run("helm", "template", "all", CHART, "--set", values) for _ in range(2)]
     assert first == second and "kind: Secret" not in first and "helm.sh/hook" not in first and 'bytesPerFile: "16777216"' in first
     subprocess.run(["kubectl", "apply", "--dry-run=server", "--warnings-as-errors", "-f", "-"], input=first, text=True, check=True, stdout=subprocess.DEVNULL)
+    assert "--bootstrap --no-start --trusted-network" in first
     with_snapshots = run("helm", "template", "all", CHART, "--set", "image=x,snapshots=true")
     for part in ["name: snapshotter", "volumesnapshotcontents", "kind: VolumeSnapshotClass"]:
         assert part in with_snapshots and part not in first, part

@@ -36,7 +36,7 @@ def until_rdma(after):
 
 isolate()
 run("cc", "-shared", "-o", "fatal.so", TOP / "tests/suites/rdma/fatal.c")
-with Measured("--storage", "1", "--transport", "auto") as cluster:
+with Measured("--storage", "1", "--transport", "auto", "--trusted-network") as cluster:
     penstock("admin", "config", "set", "storage.rdma_traffic_class", TRAFFIC_CLASS)
     until("the setting", lambda: any("rdma_traffic_class" in it.read_text() for it in cluster.dir.glob("storage-1/**/SETTINGS")), pause=1)
     cluster.configure("storage", listen='"10.0.0.2:7402"', buffer_bytes=2 << 20)

@@ -67,7 +67,7 @@ def pause_with_cuts():
 isolate()
 for network in NETWORKS:
     add_cable(network)
-with Cluster("--storage", "1", "--transport", "auto") as cluster:
+with Cluster("--storage", "1", "--transport", "auto", "--trusted-network") as cluster:
     config = cluster.dir / "storage-1/config.toml"
     addresses = 'listen = "0.0.0.0:7402"\nadvertise = ["10.0.1.2:7402", "10.0.2.2:7402"]'
     config.write_text(re.sub("(?m)^listen = .*", addresses, config.read_text()))

@@ -1,7 +1,7 @@
-//! The cluster chooses whether chunks are encrypted, while it runs (protocol AU16).
+//! What can be read on the links of a cluster, and how that changes while it runs (protocol AU16).
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{Read as _, Write as _},
     net::{Shutdown, TcpListener, TcpStream},
     sync::Arc,
@@ -9,10 +9,11 @@ use std::{
 };
 
 use common::{env::Env, sync::Mutex};
+use rustix::fs::{XattrFlags, fsetxattr};
 use tests::{cluster::Cluster, prober::Prober, run, wait};
 
 const LIMIT: Duration = Duration::from_secs(60);
-const NODES: [&str; 2] = ["storage-1", "storage-2"];
+const SERVERS: [&str; 3] = ["storage-1", "storage-2", "meta-1"];
 /// The size of the files that the test looks for.
 const FILE_BYTES: usize = 256 << 10;
 
@@ -84,17 +85,77 @@ fn is_readable_on_the_wire(cluster: &Cluster, wire: &Wire, number: &mut u32) -> 
         .any(|bytes| bytes == text.as_bytes())
 }
 
+/// Starts a cluster in which each connection to a storage node or metadata server passes a relay.
+fn behind_relays(more: &[&str]) -> (Cluster, Wire) {
+    let cluster = Cluster::up(&[&["--storage", "2", "--transport", "tcp"], more].concat());
+    let wire = Wire::default();
+    let addresses = SERVERS.map(|name| cluster.service(name).address);
+    cluster.dev(&["down"]).expect_ok("dev down");
+    for (name, address) in SERVERS.into_iter().zip(addresses) {
+        cluster.configure(name, "advertise", &format!("[{:?}]", relay(address, &wire)));
+    }
+    cluster.dev_up(&[]).expect_ok("dev up");
+    cluster.wait_all_serving();
+    (cluster, wire)
+}
+
+/// Makes a file while both storage nodes serve, and another one that a node gets by a resync. A
+/// metadata server then reads the whole namespace from the chains. Returns which parts of these
+/// files the relays have seen.
+fn parts_on_the_wire(cluster: &Cluster, wire: &Wire) -> Vec<&'static str> {
+    let parts @ [name, attribute, content] = [
+        "name-of-a-file",
+        "value-of-an-attribute",
+        "content-of-a-file",
+    ];
+    let make = |directory: &str| {
+        let directory = cluster.mount().join(directory);
+        fs::create_dir(&directory).expect("a directory can be made");
+        let mut file = File::create(directory.join(name)).expect("a file can be made");
+        file.write_all(content.repeat(FILE_BYTES / 16).as_bytes())
+            .expect("it can be written");
+        fsetxattr(
+            &file,
+            "user.note",
+            attribute.as_bytes(),
+            XattrFlags::empty(),
+        )
+        .expect("it can have attributes");
+        file.sync_all().expect("it can be synced");
+    };
+    make("forwarded");
+    cluster.kill("storage-2");
+    make("resynced");
+    cluster.start("storage-2");
+    cluster.wait_all_serving();
+    cluster.kill("meta-1");
+    fs::remove_dir_all(cluster.dir().join("meta-1/data")).expect("it has a directory");
+    cluster.start("meta-1");
+    cluster.remount();
+    let read = fs::read_to_string(cluster.mount().join("resynced").join(name));
+    assert!(read.expect("it can be read").starts_with(content));
+    let seen = String::from_utf8_lossy(&wire.lock()).into_owned();
+    assert!(seen.len() >= 4 * FILE_BYTES, "the relays were bypassed");
+    Vec::from_iter(parts.into_iter().filter(|part| seen.contains(part)))
+}
+
+#[test]
+fn a_new_cluster_sends_no_name_attribute_or_content_in_plain_text() {
+    let (cluster, wire) = behind_relays(&[]);
+    assert_eq!(parts_on_the_wire(&cluster, &wire), [""; 0]);
+    let status = cluster.command(&["status"]).stdout;
+    assert!(status.contains("encrypted: all"), "{status}");
+}
+
+#[test]
+fn a_trusted_network_sees_content_but_no_name_or_attribute() {
+    let (cluster, wire) = behind_relays(&["--trusted-network"]);
+    assert_eq!(parts_on_the_wire(&cluster, &wire), ["content-of-a-file"]);
+}
+
 #[test]
 fn the_content_of_files_leaves_the_wire_and_returns_while_the_cluster_is_used() {
-    let cluster = Cluster::up(&["--storage", "2", "--replicas", "2", "--transport", "tcp"]);
-    let wire = Wire::default();
-    let addresses = NODES.map(|node| cluster.service(node).address);
-    cluster.dev(&["down"]).expect_ok("dev down");
-    for (node, address) in NODES.into_iter().zip(addresses) {
-        cluster.configure(node, "advertise", &format!("[{:?}]", relay(address, &wire)));
-    }
-    cluster.dev_up(&["--transport", "tcp"]).expect_ok("dev up");
-    cluster.wait_all_serving();
+    let (cluster, wire) = behind_relays(&["--trusted-network"]);
     let prober = Prober::start(&cluster.mount().join("probe"));
     let mut number = 0;
     assert!(is_readable_on_the_wire(&cluster, &wire, &mut number));

@@ -65,7 +65,7 @@ spec:
               # Only the first manager of a new installation creates a cluster. After the loss of its volume, it joins like the others.
               until [ -e /var/lib/penstock/mgmtd/config.toml ] || [ -e /etc/penstock/invitation ]; do
                 if [ "$POD" = {{ $release }}-mgmtd-0 ]; then
-                  penstock mgmtd "$@" --bootstrap --no-start
+                  penstock mgmtd "$@" --bootstrap --no-start{{ if $.Values.trustedNetwork }} --trusted-network{{ end }}
                 else
                   echo "waiting for the Secret {{ $release }}-mgmtd-invitation"
                   sleep 2

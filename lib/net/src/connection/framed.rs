@@ -74,6 +74,8 @@ pub(crate) struct Context {
     pub(crate) cluster: ClusterMark,
     /// `None` in a cluster that everyone can use who reaches it.
     pub(crate) protection: Option<Protection>,
+    /// At a client: the connection is for names (`Endpoint::for_names`).
+    pub(crate) needs_encryption: bool,
 }
 
 /// Why a connection ended.

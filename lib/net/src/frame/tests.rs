@@ -53,11 +53,18 @@ fn a_hello_and_a_table_entry_have_the_bytes_of_docs_format_wire() {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        needs_encryption: false,
         has_card: false,
     };
     let mut expected = vec![1, 0, 2, 0, 1, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0];
     assert_eq!(hello.encode(), expected);
     assert_eq!(Hello::decode(&expected), Ok(hello));
+    let for_names = Hello {
+        needs_encryption: true,
+        ..hello
+    };
+    assert_eq!(for_names.encode()[6], 2);
+    assert_eq!(Hello::decode(&for_names.encode()), Ok(for_names));
     let hello = Hello {
         meeting: Some(Meeting {
             socket: 0x0102,
@@ -116,6 +123,7 @@ fn the_highest_common_version_is_used() {
             meeting: None,
             rdma: None,
             ends_encryption: false,
+            needs_encryption: false,
             has_card: false,
         };
         hello.agree()

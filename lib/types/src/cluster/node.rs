@@ -9,6 +9,9 @@ use crate::{
     key::without_key,
 };
 
+/// The tag of a storage node that can use RDMA.
+pub const TAG_RDMA: &str = "rdma";
+
 /// The role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

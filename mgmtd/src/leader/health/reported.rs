@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use common::text;
 use types::{
+    access::Encryption,
     chunk::MEMORY_PERCENT_MAX,
-    node::{NodeKind, NodeStatus},
+    node::{NodeKind, NodeStatus, TAG_RDMA},
     release::RELEASE,
     report::QuotaUse,
     setting::Effect,
@@ -283,6 +284,13 @@ impl Judge<'_> {
     }
 
     fn rdma(&mut self) {
+        let nodes = self.cluster.routing.nodes.values();
+        let has_cards = nodes.flat_map(|it| &it.tags).any(|tag| tag == TAG_RDMA);
+        if has_cards && self.cluster.access.policy.encryption == Encryption::All {
+            let text = "the RDMA cards of storage nodes are not used, because the cluster encrypts everything".to_owned();
+            let remedy = "if the content of files may cross your network in plain text: penstock admin access encrypt names";
+            return self.add(Kind::RdmaUnused, String::from("network"), text, remedy);
+        }
         let hosts = self
             .facts
             .details

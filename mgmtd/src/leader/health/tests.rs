@@ -213,6 +213,15 @@ fn the_page_shows_texts_of_other_machines_as_text() {
     assert_eq!(page.matches("&lt;script&gt;").count(), 7, "{page}");
 }
 
+#[test]
+fn cards_that_stay_unused_because_of_encryption_are_noted() {
+    let mut model = Model::new(1, 1, 0);
+    let nodes = model.cluster.routing_mut().nodes.values_mut();
+    nodes.for_each(|node| node.tags.push(types::node::TAG_RDMA.to_owned()));
+    model.cluster.access.policy.encryption = types::access::Encryption::All;
+    assert!(text_of(&model, Kind::RdmaUnused).contains("encrypts everything"));
+}
+
 /// Checks protocol OP26.
 #[test]
 fn the_alert_rules_and_the_dashboard_agree_with_the_code() {

@@ -6,6 +6,7 @@ use types::{
     },
     id::NodeId,
     node::{Node, NodeKind, NodeStatus},
+    release::CLOSED_BY_DEFAULT,
     rpc::access::Keyless,
 };
 
@@ -25,7 +26,9 @@ pub(crate) fn encrypt(
 ) -> Result<(Change, Acted), Outcome> {
     let mut policy = cluster.access.policy;
     policy.encryption = encryption;
-    decide(cluster, policy, encryption == Encryption::All)
+    // A cluster that is being created has no server that could confirm it.
+    let is_stricter = encryption == Encryption::All && cluster.routing.cluster.is_some();
+    decide(cluster, policy, is_stricter)
 }
 
 /// Begins the list of an open cluster. The cluster stays open.
@@ -51,6 +54,9 @@ pub(crate) fn start_list(
     };
     access.principals.insert(admin, entry);
     (access.policy.admission, access.version) = (Admission::Everyone, next);
+    if cluster.level >= CLOSED_BY_DEFAULT {
+        access.policy.encryption = Encryption::All;
+    }
     Ok((Change::Made, Acted::Admitted))
 }
 
@@ -213,6 +219,18 @@ mod tests {
                     (kind, status) == (NodeKind::Storage, NodeStatus::Failed)
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_list_begins_with_encryption_unless_older_managers_apply_the_same_entry() {
+        for (level, expected) in [(1, Encryption::Names), (2, Encryption::All)] {
+            let mut cluster = Cluster {
+                level,
+                ..Cluster::default()
+            };
+            start_list(&mut cluster, PublicKey([1; 32])).unwrap();
+            assert_eq!(cluster.access.policy.encryption, expected);
         }
     }
 

@@ -27,7 +27,13 @@ struct Reader {
 
 impl Reader {
     fn new(transport: &str) -> Self {
-        let cluster = Cluster::up(&["--storage", "1", "--transport", transport]);
+        let cluster = Cluster::up(&[
+            "--storage",
+            "1",
+            "--trusted-network",
+            "--transport",
+            transport,
+        ]);
         let (path, program) = (cluster.mount().join("file"), Program::new(&cluster.mount()));
         fs::write(&path, content(FILE_BYTES)).expect("it can be written");
         let file = File::open(&path).expect("it exists");
@@ -47,7 +53,14 @@ impl Reader {
         } else {
             "1"
         };
-        let cluster = Cluster::up(&["--storage", nodes, "--transport", transport, "--bucket"]);
+        let cluster = Cluster::up(&[
+            "--storage",
+            nodes,
+            "--trusted-network",
+            "--transport",
+            transport,
+            "--bucket",
+        ]);
         let (top, source) = (
             cluster.mount().join("top"),
             cluster.dir().join("bucket/top"),

@@ -101,6 +101,7 @@ fn two_replicas_on(nodes: &str, transport: &str) -> Cluster {
         "2",
         "--transport",
         transport,
+        "--trusted-network",
     ];
     if transport != "rdma" {
         return Cluster::up(&options);
@@ -185,7 +186,7 @@ fn expect_no_copy(cluster: &Cluster, memories: &Memories) {
 
 #[test]
 fn large_ios_over_tcp_are_not_copied() {
-    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
+    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp", "--trusted-network"]);
     expect_no_copy(&cluster, &Memories::new(&cluster.mount()));
 }
 
@@ -299,7 +300,7 @@ fn no_read_returns_a_flipped_bit() {
 /// ZC4. Without a second ring, the library could not read wrong bytes again.
 #[test]
 fn a_user_without_spare_rings_gets_verified_bytes() {
-    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
+    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp", "--trusted-network"]);
     let (memories, bytes) = (Memories::new(&cluster.mount()), content(MIB));
     let file = memories.store(&cluster.mount().join("file"), &bytes);
     let options = ring::RingOptions::new(ring::Direction::Read);
@@ -529,7 +530,7 @@ fn a_program_that_changes_its_memory_during_writes_leaves_the_replicas_equal() {
 /// Checks protocol ZC3.
 #[test]
 fn a_program_that_changes_or_cuts_its_memory_during_reads_harms_only_itself() {
-    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
+    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp", "--trusted-network"]);
     let (memories, bytes) = (Memories::new(&cluster.mount()), content(4 * MIB));
     let (file, pid) = (
         memories.store(&cluster.mount().join("file"), &bytes),
@@ -599,7 +600,7 @@ fn a_program_that_changes_or_cuts_its_memory_during_reads_harms_only_itself() {
 /// Checks protocol ZC3, ZC6.
 #[test]
 fn a_program_that_cuts_its_memory_or_punches_holes_during_writes_harms_only_itself() {
-    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp"]);
+    let cluster = Cluster::up(&["--storage", "1", "--transport", "tcp", "--trusted-network"]);
     let (memories, opened) = (
         Memories::new(&cluster.mount()),
         create(&cluster.mount().join("file")),

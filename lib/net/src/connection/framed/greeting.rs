@@ -110,6 +110,7 @@ pub(super) fn client_hello(context: &Context, lane: Lane) -> Hello {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        needs_encryption: context.needs_encryption,
         has_card: context.rdma.as_ref().is_some_and(Rdma::has_cards),
     }
 }
@@ -250,7 +251,8 @@ pub(super) async fn greet_client(
     };
     let protection = context.protection.as_ref();
     let encryption = protection.map(|own| own.policy().unwrap_or_default().encryption);
-    let prefers_plain = protection.is_some_and(|own| own.afterwards() == Afterwards::Plain);
+    let prefers_plain = !hello.needs_encryption
+        && protection.is_some_and(|own| own.afterwards() == Afterwards::Plain);
     let encrypts_all = encryption == Some(Encryption::All);
     let answer = Hello {
         version_min: version,
@@ -261,6 +263,7 @@ pub(super) async fn greet_client(
         meeting: None,
         rdma: None,
         ends_encryption: prefers_plain && !encrypts_all,
+        needs_encryption: false,
         has_card: false,
     };
     let key = begun.key();

@@ -184,6 +184,7 @@ fn hello(lane: Lane) -> Vec<u8> {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        needs_encryption: false,
         has_card: false,
     })
 }
@@ -367,6 +368,7 @@ async fn expect_refusal_of_versions(version_min: u16, version_max: u16) {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        needs_encryption: false,
         has_card: false,
     };
     // Such a client gets a Goodbye from this server.
@@ -481,6 +483,7 @@ async fn a_push_outside_of_its_destination_closes_the_connection() {
         meeting: None,
         rdma: None,
         ends_encryption: false,
+        needs_encryption: false,
         has_card: false,
     });
     let push = |index, offset, length| {

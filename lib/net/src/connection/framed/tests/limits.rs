@@ -164,6 +164,7 @@ async fn ask_a_deaf_peer(deadlines: Deadlines) -> Vec<StatusCode> {
             meeting: None,
             rdma: None,
             ends_encryption: false,
+            needs_encryption: false,
             has_card: false,
         };
         stream

@@ -28,6 +28,7 @@ async fn link() -> (Arc<Link>, TcpStream) {
     let context = Context {
         rdma: None,
         protection: None,
+        needs_encryption: false,
         cluster: ClusterMark::default(),
         env: Env::real(),
         config: Arc::new(NetConfig::default()),

@@ -54,6 +54,7 @@ fn offer(meeting: Meeting) -> Vec<u8> {
         meeting: Some(meeting),
         rdma: None,
         ends_encryption: false,
+        needs_encryption: false,
         has_card: false,
     })
 }
