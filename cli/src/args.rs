@@ -32,8 +32,8 @@ keys of that file with their meaning.
 The process logs to standard error and serves /healthz, /readyz and /metrics on its admin port.
 It shuts down cleanly on SIGTERM or Ctrl-C. PENSTOCK_LOG=debug increases the detail of the log.")]
 pub(crate) struct ServeArgs {
-    /// A configuration file (TOML) that you have written. Without `key` in it, the server belongs
-    /// to an open cluster, which everyone can use.
+    /// A configuration file (TOML) that you have written. It needs `key`, or `open = true` for
+    /// a cluster that everyone can use.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["print_config", "data"])]
     pub(crate) config: Option<PathBuf>,
     /// The directory of the server. Its configuration is DIR/config.toml, and its data is below

@@ -167,9 +167,17 @@ pub(crate) fn configure_restored(
         node,
         &free_address(env, Role::Meta, &managers)?[0],
     )?;
-    table.extend(key.map(|key| ("key".to_owned(), path_value(key))));
+    table.extend([key_or_open(key)]);
     table.insert("mgmtd".to_owned(), managers.into());
     write_config(dir, Role::Meta, &table)
+}
+
+/// The setting that names the file with the key of a server, or says that its cluster is open.
+fn key_or_open(key: Option<&Path>) -> (String, Value) {
+    match key {
+        Some(key) => ("key".to_owned(), path_value(key)),
+        None => ("open".to_owned(), true.into()),
+    }
 }
 
 fn usual_port(role: Role) -> u16 {

@@ -2,7 +2,7 @@
 //! for a new cluster (protocol KU19).
 //!
 //! It uses the commands of `penstock admin`, and only adds what is missing. So it can end at any
-//! moment, and it never brings back a key that an operator has removed.
+//! moment. It replaces invitations that have expired, but no key that an operator has removed.
 
 mod secrets;
 
@@ -15,12 +15,17 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use common::{env::Env, shutdown};
-use discovery::{ClusterConfig, MgmtdClient};
+use discovery::{ClientKey, ClusterConfig, MgmtdClient};
 use serde_json::Value;
 use tokio::process::Command;
 use types::{
+    access::PublicKey,
     routing::RoutingInfo,
-    rpc::mgmtd::{GetManagers, GetSpace, WatchRouting, WatchRoutingRequest},
+    rpc::{
+        access::WatchPrincipalsRequest,
+        mgmtd::{GetManagers, GetSpace, WatchPrincipals, WatchRouting, WatchRoutingRequest},
+    },
+    version::RoutingVersion,
 };
 
 use self::secrets::{Secret, Secrets};
@@ -32,13 +37,19 @@ const SHORT_PAUSE: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// The cluster file of an operator, in the directory of a manager. `penstock` finds it there.
 const ADMIN_FILE: &str = "admin.toml";
+/// The invitations that have a Secret, in the order in which they are needed.
+const INVITATIONS: [Content; 3] = [
+    Content::Invitation("mgmtd"),
+    Content::Invitation("meta"),
+    Content::Invitation("storage"),
+];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetupArgs {
     /// The directory of the manager. It gets the key of an admin.
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// The name of this pod. Only the one whose name ends with -0 does the rest.
+    /// The name of this pod. Only the one whose name ends with -0 creates what is missing.
     #[arg(long, value_name = "NAME")]
     pod: String,
     /// The beginning of the names of the Secrets.
@@ -136,6 +147,12 @@ pub(crate) async fn run(env: &Env, args: &SetupArgs) -> anyhow::Result<()> {
     }
 }
 
+/// The key under which the managers list an invitation.
+fn key_of_invitation(text: &str) -> Option<PublicKey> {
+    let key: ClientKey = text.split_once('@')?.0.parse().ok()?;
+    key.0?.public().ok()
+}
+
 fn text_of(path: &Path) -> anyhow::Result<&str> {
     path.to_str()
         .with_context(|| format!("{} is not UTF-8", path.display()))
@@ -152,12 +169,6 @@ impl Setup<'_> {
             self.admin(&["access", "recover", text_of(data)?, text_of(&file)?])
                 .await?;
         }
-        if !self.args.pod.ends_with("-0") {
-            return Ok(());
-        }
-        let settings = fs::read(&self.args.settings).context("cannot read the settings")?;
-        let settings: Settings =
-            serde_json::from_slice(&settings).context("cannot use the settings")?;
         let managers = MgmtdClient::of_file(self.env, ClusterConfig::load(&file)?)?;
         let group = managers
             .call::<GetManagers>(&(), self.env.now() + ANSWER_LIMIT)
@@ -166,13 +177,24 @@ impl Setup<'_> {
             .cluster
             .context("the cluster has no id yet")?
             .to_string();
+        // Each pod does this, because the first one needs an invitation after the loss of its
+        // volume.
+        for content in INVITATIONS {
+            self.renew_invitation(content, &cluster, &managers).await?;
+        }
+        if !self.args.pod.ends_with("-0") {
+            return Ok(());
+        }
+        let settings = fs::read(&self.args.settings).context("cannot read the settings")?;
+        let settings: Settings =
+            serde_json::from_slice(&settings).context("cannot use the settings")?;
         let addresses = Vec::from_iter(group.members.into_iter().map(|(_, address)| address));
         for content in self.update_secrets(&settings, &cluster, &addresses).await? {
             if content == Content::DriverKey {
                 self.create_chains(&settings, &managers).await?;
                 self.admin(&["tree", "create", &self.args.tree]).await?;
             }
-            self.create_secret(content, &cluster).await?;
+            self.fill_secret(content, &cluster, None).await?;
         }
         Ok(())
     }
@@ -189,12 +211,11 @@ impl Setup<'_> {
         cluster: &str,
         managers: &[String],
     ) -> anyhow::Result<Vec<Content>> {
-        let invitations = ["mgmtd", "meta", "storage"].map(Content::Invitation);
         let keys = [Content::DriverKey]
             .into_iter()
             .chain(settings.backup_key.then_some(Content::BackupKey));
         let (mut found, mut missing) = (Vec::new(), Vec::new());
-        for content in invitations.into_iter().chain(keys) {
+        for content in INVITATIONS.into_iter().chain(keys) {
             let name = self.secret_name(content);
             match self.secrets.get(&name).await? {
                 Some(secret) if secret.cluster() == Some(cluster) => found.push((content, secret)),
@@ -221,7 +242,39 @@ impl Setup<'_> {
         Ok(missing)
     }
 
-    async fn create_secret(&self, content: Content, cluster: &str) -> anyhow::Result<()> {
+    /// Replaces the invitation in a Secret if the managers do not list it any more.
+    async fn renew_invitation(
+        &self,
+        content: Content,
+        cluster: &str,
+        managers: &MgmtdClient,
+    ) -> anyhow::Result<()> {
+        // The Secret is read before the list, which therefore has what another pod has just put
+        // there.
+        let secret = self.secrets.get(&self.secret_name(content)).await?;
+        let Some(secret) = secret.filter(|it| it.cluster() == Some(cluster)) else {
+            return Ok(());
+        };
+        let request = WatchPrincipalsRequest {
+            known: RoutingVersion(0),
+            wait_ms: 0,
+        };
+        let list = managers.call::<WatchPrincipals>(&request, self.env.now() + ANSWER_LIMIT);
+        let listed = list.await?.context("the cluster has no keys")?.principals;
+        let text = secret.file(content.file()).unwrap_or_default();
+        if key_of_invitation(&text).is_some_and(|key| listed.contains_key(&key)) {
+            return Ok(());
+        }
+        self.fill_secret(content, cluster, Some(secret)).await
+    }
+
+    /// Makes a key or an invitation, and puts it into the `old` Secret or a new one.
+    async fn fill_secret(
+        &self,
+        content: Content,
+        cluster: &str,
+        old: Option<Secret>,
+    ) -> anyhow::Result<()> {
         let secret = self.secret_name(content);
         // A name of its own, because pods may still use the key of a Secret that was deleted.
         let name = format!(
@@ -245,18 +298,23 @@ impl Setup<'_> {
             }
             Content::BackupKey => self.create_key(&name, &["--role", "admin"]).await?,
         };
-        let mut new = Secret::new(&secret, cluster);
+        let exists = old.is_some();
+        let mut new = old.unwrap_or_else(|| Secret::new(&secret, cluster));
         new.set_file(content.file(), &text);
-        let created = self.secrets.create(&new).await;
-        // After any other failure, the Secret may exist.
-        if created
+        let stored = if exists {
+            self.secrets.replace(&new).await
+        } else {
+            self.secrets.create(&new).await
+        };
+        // After any other failure, the Secret may have the new content.
+        if stored
             .as_ref()
             .is_err_and(|error| error.is::<secrets::Refused>())
         {
             self.admin(&["access", "remove", &name]).await?;
         }
-        created?;
-        tracing::info!(secret, key = name, "created");
+        stored?;
+        tracing::info!(secret, key = name, "stored");
         Ok(())
     }
 

@@ -48,9 +48,11 @@ pub struct MetaConfig {
     pub name: String,
     /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open
-    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
+    /// File with the secret key of this process. A new server needs this or `open`.
     pub key: PathBuf,
+    /// Lets a new server start without a key, in an open cluster. WARNING: everyone who reaches it
+    /// can read, change and remove everything.
+    pub open: bool,
     /// Directory of this server, with the embedded store.
     pub data: PathBuf,
     /// Key-value store of the namespace: "embedded", or "fdb" for FoundationDB.
@@ -109,6 +111,7 @@ impl Default for MetaConfig {
             name: String::new(),
             mgmtd: vec!["127.0.0.1:7400".to_owned()],
             key: PathBuf::new(),
+            open: false,
             data: PathBuf::from("meta-data"),
             kv: KvKind::Embedded,
             embedded: EmbeddedConfig::default(),

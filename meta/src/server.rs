@@ -152,6 +152,10 @@ impl Role for MetaConfig {
         &self.data
     }
 
+    fn has_key_or_is_open(&self) -> bool {
+        self.open || !self.key.as_os_str().is_empty()
+    }
+
     fn check_values(&self) -> Result<(), StartError> {
         self.check()
     }

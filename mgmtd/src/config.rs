@@ -39,9 +39,11 @@ pub struct MgmtdConfig {
     /// for a single manager. `--bootstrap` creates the group from this table. Later the group's log
     /// contains the members (`penstock admin manager`), but the addresses given here are used.
     pub members: BTreeMap<String, String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open
-    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
+    /// File with the secret key of this process. A new server needs this or `open`.
     pub key: PathBuf,
+    /// Lets a new server start without a key, in an open cluster. WARNING: everyone who reaches it
+    /// can read, change and remove everything.
+    pub open: bool,
     /// Who may connect to a new cluster, in addition to `members`: "PUBLIC KEY" = { name = "ada",
     /// role = "admin" }. Later the group's log contains the list (`penstock admin access`).
     pub access: BTreeMap<String, FirstPrincipal>,
@@ -69,6 +71,8 @@ pub struct MgmtdConfig {
     pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,
+    /// How long an invitation for many servers works. A new leader gives it at most another hour.
+    pub invitation_ms: u64,
     /// The number of events that are kept for `penstock admin events`, up to 2000.
     pub events_kept: usize,
     /// Timing of the manager group.
@@ -115,6 +119,7 @@ impl Default for MgmtdConfig {
             name: String::new(),
             members: BTreeMap::new(),
             key: PathBuf::new(),
+            open: false,
             access: BTreeMap::new(),
             trusted_network: false,
             bootstrap: false,
@@ -127,6 +132,7 @@ impl Default for MgmtdConfig {
             margin_ms: 500,
             last_serving_wait_ms: 30_000,
             client_session_ms: 60_000,
+            invitation_ms: 24 * 3_600_000,
             events_kept: 2000,
             raft: RaftTimes::default(),
             jobs: JobSettings::default(),

@@ -93,6 +93,8 @@ const NODES_MAX: usize = 16 << 10;
 pub(crate) struct ManagerTimes {
     pub(crate) leases: LeaseTimes,
     pub(crate) client_session: Duration,
+    /// How long a standing invitation works.
+    pub(crate) invitation: Duration,
     pub(crate) jobs: JobSettings,
 }
 
@@ -152,6 +154,8 @@ pub(crate) struct Memory {
     confirmed: BTreeMap<NodeId, RoutingVersion>,
     /// When invitations were made.
     invitations: BTreeMap<PublicKey, Instant>,
+    /// From when on the age of each standing invitation is counted, and how old it may get.
+    standing: BTreeMap<PublicKey, (Instant, Duration)>,
     /// The secret for capabilities, and when it was made.
     secret: Option<(Secret, Instant)>,
     /// The storage nodes from whose maps the present one is known to descend.
@@ -294,6 +298,7 @@ impl Manager {
             paces: distrust::Paces::default(),
             confirmed: BTreeMap::new(),
             invitations: BTreeMap::new(),
+            standing: BTreeMap::new(),
             secret: None,
             compared: BTreeSet::new(),
             behind: None,

@@ -78,6 +78,10 @@ impl Role for MgmtdConfig {
         &self.data
     }
 
+    fn has_key_or_is_open(&self) -> bool {
+        self.open || !self.key.as_os_str().is_empty()
+    }
+
     fn check_values(&self) -> Result<(), StartError> {
         self.checked_members().map(drop)
     }
@@ -132,6 +136,7 @@ pub fn serve_on(
         let times = ManagerTimes {
             leases: config.lease_times(),
             client_session: Duration::from_millis(config.client_session_ms),
+            invitation: Duration::from_millis(config.invitation_ms),
             jobs: config.jobs,
         };
         let leadership = Leadership::new(config.leadership_time());

@@ -28,9 +28,11 @@ pub struct MoverConfig {
     pub name: String,
     /// Addresses of the managers, host:port.
     pub mgmtd: Vec<String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open
-    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
+    /// File with the secret key of this process. A new server needs this or `open`.
     pub key: PathBuf,
+    /// Lets a new server start without a key, in an open cluster. WARNING: everyone who reaches it
+    /// can read, change and remove everything.
+    pub open: bool,
     /// Directory for the key that this mover makes when its open cluster becomes protected; not
     /// needed with `key`.
     pub data: PathBuf,
@@ -123,6 +125,7 @@ impl Default for MoverConfig {
             name: String::new(),
             mgmtd: vec!["127.0.0.1:7400".to_owned()],
             key: PathBuf::new(),
+            open: false,
             data: PathBuf::new(),
             memory_bytes: 1 << 30,
             upload_after_s: 10,

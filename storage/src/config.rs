@@ -28,9 +28,11 @@ pub struct StorageConfig {
     pub name: String,
     /// Addresses of the managers.
     pub mgmtd: Vec<String>,
-    /// File with the secret key of this process. If it is empty, the process belongs to an open
-    /// cluster, until `penstock admin access start` lets it make a key in its data directory.
+    /// File with the secret key of this process. A new server needs this or `open`.
     pub key: PathBuf,
+    /// Lets a new server start without a key, in an open cluster. WARNING: everyone who reaches it
+    /// can read, change and remove everything.
+    pub open: bool,
     /// The node's directory.
     pub data: PathBuf,
     /// One directory for each disk, in any order; empty: disk-0 in `data`.
@@ -92,6 +94,7 @@ impl Default for StorageConfig {
             name: String::new(),
             mgmtd: vec!["127.0.0.1:7400".to_owned()],
             key: PathBuf::new(),
+            open: false,
             data: PathBuf::from("storage"),
             disks: Vec::new(),
             tags: Vec::new(),

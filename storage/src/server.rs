@@ -111,6 +111,10 @@ impl Role for StorageConfig {
         &self.data
     }
 
+    fn has_key_or_is_open(&self) -> bool {
+        self.open || !self.key.as_os_str().is_empty()
+    }
+
     fn check_values(&self) -> Result<(), StartError> {
         check(self)
     }

@@ -87,9 +87,9 @@ pub(crate) enum AccessVerb {
 Run the printed command on the new machine. It works once, within an hour. The machine makes a key of
 its own, which never leaves it. A manager that joins is added to the group.
 
-With --many, the command works on any number of machines, until you remove the invitation with
-`penstock admin access remove`. WARNING: everyone who knows it can add a server, and thereby read all
-data. Remove it when the machines have joined.
+With --many, the command works on any number of machines, for a day (the managers' setting
+`invitation_ms`). WARNING: everyone who knows it can add a server, and thereby read all data.
+`penstock admin access remove` ends it earlier.
 
 Examples:
   penstock admin access invite storage
@@ -107,7 +107,7 @@ pub(crate) struct AccessInviteArgs {
     /// old entry [default: an unused one].
     #[arg(long, value_name = "ID")]
     pub(crate) node: Option<u32>,
-    /// Let any number of servers join, until the invitation is removed. Its name is
+    /// Let any number of servers join, until the invitation expires. Its name is
     /// ROLE-invitation, with a suffix if that is taken, unless you give --name.
     #[arg(long, conflicts_with = "node")]
     pub(crate) many: bool,
@@ -343,7 +343,7 @@ fn explain_invitation(entry: &Principal, token: &str, grant: Option<&Grant>) {
     }
     if entry.is_standing_invitation() {
         out::say(&format!(
-            "Everyone who knows this line can add a server until you run: penstock admin access remove {name}"
+            "Everyone who knows this line can add a server until it expires, by default after a day, or until you run: penstock admin access remove {name}"
         ));
     }
 }

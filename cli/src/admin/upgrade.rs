@@ -58,7 +58,8 @@ pub(crate) enum UpgradeVerb {
 
 #[derive(Debug, Clone, Copy, Default, ClapArgs)]
 #[command(after_help = "\
-A cluster of release 0.3.0 needs --encrypt or --trusted-network, unless it encrypts everything already.")]
+A cluster of release 0.3.0 needs --encrypt or --trusted-network, unless it encrypts everything already.
+An open one needs --open, and only that if it has no keys.")]
 pub(crate) struct FinishArgs {
     /// Encrypt everything from now on, like a new cluster. RDMA is not used then.
     #[arg(long, conflicts_with = "trusted_network")]
@@ -66,6 +67,10 @@ pub(crate) struct FinishArgs {
     /// Continue to send the content of files in plain text, and to use RDMA.
     #[arg(long)]
     trusted_network: bool,
+    /// Confirm that the cluster stays open: everyone who reaches a server can read, change and
+    /// remove everything.
+    #[arg(long)]
+    open: bool,
 }
 
 impl FinishArgs {
@@ -78,6 +83,13 @@ impl FinishArgs {
         let (is_old, has_keys) = (level < CLOSED_BY_DEFAULT, !list.principals.is_empty());
         let refuse = |text: &str| Err(Usage(text.to_owned()));
         match (self.encrypt, self.trusted_network) {
+            _ if is_old && !self.open && policy::is_open(list) => refuse(
+                "this cluster is open: everyone who reaches a server can do everything; confirm that with --open, or protect it first \
+                 (`penstock admin access start --help`)",
+            ),
+            _ if self.open && !policy::is_open(list) => {
+                refuse("this cluster is protected, and stays so; omit --open")
+            }
             (true, _) => Ok(Some(Encryption::All)),
             (_, true) => Ok(has_keys.then_some(Encryption::Names)),
             _ if is_old && has_keys && list.policy.encryption == Encryption::Names => refuse(
@@ -405,6 +417,21 @@ mod tests {
             ..none
         };
         assert_eq!(trust.choice(&plain, 1).unwrap(), Some(Encryption::Names));
+    }
+
+    /// Checks protocol AU26.
+    #[test]
+    fn an_old_open_cluster_needs_a_confirmation() {
+        let none = FinishArgs::default();
+        let open = FinishArgs { open: true, ..none };
+        let mut with_keys = list_with(Encryption::All);
+        assert!(open.choice(&with_keys, 1).unwrap_err().0.contains("omit"));
+        with_keys.policy.admission = types::access::Admission::Everyone;
+        for list in [PrincipalList::default(), with_keys] {
+            assert!(none.choice(&list, 1).unwrap_err().0.contains("--open"));
+            assert_eq!(open.choice(&list, 1).unwrap(), None);
+            assert_eq!(none.choice(&list, 2).unwrap(), None);
+        }
     }
 
     /// Checks protocol OP20 and OP22.

@@ -126,6 +126,8 @@ fn text(
     }
     if keys.servers.contains_key(&service.name) {
         set("key", keys::file(service).display().to_string().into());
+    } else {
+        set("open", true.into());
     }
     if let Some(fdb) = fdb
         && service.kind == ServiceKind::Meta

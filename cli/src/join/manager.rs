@@ -241,7 +241,7 @@ pub(crate) async fn recover(env: &Env, args: &MgmtdArgs) -> anyhow::Result<()> {
         recovered.address.clone().into(),
     )]);
     table.insert("members".to_owned(), member.into());
-    table.extend(is_protected.then(|| ("key".to_owned(), path_value(&file))));
+    table.extend([super::key_or_open(is_protected.then_some(&file))]);
     write_config(dir, Role::Mgmtd, &table)?;
     super::options::store(Role::Mgmtd, &args.serve, None)?;
     explain(&recovered, dir);

@@ -41,6 +41,9 @@ pub trait Role: Config + Send + 'static {
     /// The data directory.
     fn data(&self) -> &Path;
 
+    /// Whether the settings name a key, or say that the cluster is open.
+    fn has_key_or_is_open(&self) -> bool;
+
     /// Checks the values, without opening anything.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
 //! Runs the server of a role as a process.
 
-use std::{error::Error, io, pin::pin, time::Duration};
+use std::{error::Error, io, path::Path, pin::pin, time::Duration};
 
 use common::{
     env::Env,
@@ -26,6 +26,12 @@ pub enum RunError {
         /// The reason.
         source: Box<dyn Error + Send + Sync>,
     },
+    /// It is new, and would serve everyone although its settings do not say so.
+    #[error(
+        "this new server has no `key`. Create a cluster with `penstock mgmtd --data DIR --listen HOST:PORT --bootstrap`, or join one \
+         with `penstock admin access invite`. For a cluster in which everyone can do everything, set `open = true`"
+    )]
+    NoKey,
     /// The system refuses the handlers of signals.
     #[error("listen for SIGTERM and SIGINT")]
     Signal(#[source] io::Error),
@@ -52,6 +58,9 @@ pub(crate) async fn run_with<R: Role>(
     settings: Settings<R>,
     serve: Serve<R>,
 ) -> Result<(), RunError> {
+    if !config.has_key_or_is_open() && is_new(config.data()) {
+        return Err(RunError::NoKey);
+    }
     panics::end_process_under_locks();
     let shutdown = Shutdown::new();
     let starting = serve(config, env.clone(), shutdown.clone());
@@ -107,6 +116,13 @@ pub(crate) async fn run_with<R: Role>(
             termination.await.map(drop).map_err(RunError::Signal)
         }
     }
+}
+
+/// Whether a server has never started with this data directory (protocol AU26). If the directory
+/// cannot be read, the role says why. A mover needs no directory, but it listens only after
+/// managers have accepted it.
+fn is_new(data: &Path) -> bool {
+    !data.as_os_str().is_empty() && matches!(data.join("VERSION").try_exists(), Ok(false))
 }
 
 /// Waits for the end of a server that shuts down because a part of it failed. Returns the error of

@@ -27,8 +27,8 @@ const KEPT_FILE: &str = "SETTINGS";
 /// The cluster file of the first operator, beside the configuration of the first manager.
 pub const OPERATOR_FILE: &str = "admin.toml";
 /// A server finds the managers of `mgmtd` in the map, and only a storage node knows whether it has
-/// taken its `disks`.
-const FOLLOWED_KEYS: [&str; 2] = ["mgmtd", "disks"];
+/// taken its `disks`. `open` counts only at the first start.
+const FOLLOWED_KEYS: [&str; 3] = ["mgmtd", "disks", "open"];
 
 /// Combines the file of a server with the values that the managers deliver.
 #[derive(Debug)]

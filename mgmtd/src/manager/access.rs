@@ -7,8 +7,9 @@ use net::protection::{Identified, KeyError, new_secret};
 use types::{
     access::{Principal, PublicKey, Role, split_address},
     capability::Secret,
-    id::{ClientId, NodeId},
+    id::{ClientId, NodeId, RequestId},
     node::{NodeKind, NodeStatus},
+    release::CLOSED_BY_DEFAULT,
     rpc::{
         Rpc,
         access::{
@@ -29,7 +30,7 @@ use crate::state::{
     command::{Acted, Action, Asked},
 };
 
-/// How long an invitation can be used.
+/// How long an invitation for one process can be used, and a standing one whose age is not known.
 const INVITATION_PERIOD: Duration = Duration::from_secs(3600);
 /// How long a secret for capabilities is the newest one.
 const SECRET_PERIOD: Duration = Duration::from_secs(600);
@@ -139,8 +140,39 @@ impl Manager {
         }
         let (key, added) = (request.key, principal.clone());
         self.act(Action::Admit { key, principal }, asked, deadline)
+            .await?;
+        self.lead(|memory, _, now| memory.standing.insert(key, (now, self.times.invitation)))?;
+        Ok(added)
+    }
+
+    /// Removes a standing invitation whose time is over, if there is one (protocol AU23).
+    pub(super) async fn expire_invitation(&self, deadline: Instant) -> Result<(), Status> {
+        let unknown = self.times.invitation.min(INVITATION_PERIOD);
+        let expired = self.lead(|memory, cluster, now| {
+            // The chart of release 0.3.0 does not renew its invitations.
+            if cluster.level < CLOSED_BY_DEFAULT {
+                return None;
+            }
+            let listed = &cluster.access.principals;
+            memory.standing.retain(|key, _| listed.contains_key(key));
+            let mut standing = listed.iter().filter(|(_, it)| it.is_standing_invitation());
+            let (_, entry) = standing.find(|(key, _)| {
+                let (since, period) = *memory.standing.entry(**key).or_insert((now, unknown));
+                now.saturating_duration_since(since) >= period
+            })?;
+            Some(entry.name.clone())
+        })?;
+        let Some(name) = expired else {
+            return Ok(());
+        };
+        tracing::info!(name, "an invitation has expired");
+        let asked = Asked {
+            client: ClientId(self.env.random_u128()),
+            request: RequestId(0),
+        };
+        self.act(Action::Expel { name }, asked, deadline)
             .await
-            .map(|_| added)
+            .map(drop)
     }
 
     /// Checks that a manager which asks for a new member asks for itself. It has joined with an

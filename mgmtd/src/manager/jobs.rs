@@ -158,7 +158,8 @@ impl Manager {
                 let pause = PAUSE.max((self.env.now() - began) * PAUSE_FACTOR);
                 let taken = async {
                     let (version, steps) = planned?;
-                    self.take_steps(version, steps).await
+                    self.take_steps(version, steps).await?;
+                    self.expire_invitation(self.env.now() + PROPOSAL_MAX).await
                 };
                 if let Err(status) = taken.await {
                     tracing::trace!(%status, "nothing is scheduled");

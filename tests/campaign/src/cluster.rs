@@ -311,7 +311,7 @@ impl Cluster {
 /// The configuration of a host's service.
 fn config_of(host: Host, data: &Path) -> String {
     let mut text = format!(
-        "node_id = {}\nlisten = {:?}\nadmin_listen = {:?}\ndata = {:?}\n",
+        "node_id = {}\nlisten = {:?}\nadmin_listen = {:?}\ndata = {:?}\nopen = true\n",
         host.node(),
         host.address(),
         host.admin_address(),

@@ -204,6 +204,15 @@ def test_install(world):
     assert not restarted, restarted
 
 
+def test_an_invitation_that_is_gone_is_replaced(world):
+    def invitation():
+        return secrets()["penstock-storage-invitation"]["data"]["invitation"]
+
+    old, names = invitation(), [it["name"] for it in admin(world, "admin access list")]
+    admin(world, "admin access remove " + next(it for it in names if it.startswith("kubernetes-storage-invitation")))
+    wait(world, "a new invitation", lambda: invitation() != old)
+
+
 def test_a_restricted_pod_reads_through_rings(world):
     shell(world, "kubectl create namespace jobs && kubectl label namespace jobs pod-security.kubernetes.io/enforce=restricted")
     wait(world, "the account", lambda: api("/api/v1/namespaces/jobs/serviceaccounts/default"))

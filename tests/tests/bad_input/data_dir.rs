@@ -11,7 +11,7 @@ use tests::{
 fn config(dir: &Path, role: &str) -> String {
     let path = dir.join(format!("{role}.toml"));
     let text = format!(
-        "node_id = 1\nlisten = \"127.0.0.1:0\"\nadmin_listen = \"127.0.0.1:0\"\ndata = \"{}\"\n",
+        "node_id = 1\nopen = true\nlisten = \"127.0.0.1:0\"\nadmin_listen = \"127.0.0.1:0\"\ndata = \"{}\"\n",
         dir.join("data").display()
     );
     let manager = if role == "mgmtd" {
@@ -77,6 +77,22 @@ fn a_foreign_directory_is_not_changed() {
     ended.expect_error(1, &["not a data directory of Penstock"]);
     let data = dir.path().join("data").display().to_string();
     run::penstock(["dev", "up", "--data", &data]).expect_error(1, &["holds no cluster", "--data"]);
+}
+
+/// Checks protocol AU26.
+#[test]
+fn a_new_server_without_a_key_does_not_start_unless_it_is_declared_open() {
+    for role in ["mgmtd", "meta", "storage"] {
+        let dir = tempfile::tempdir_in(binary::scratch()).expect("a directory can be made");
+        let config = config(dir.path(), role);
+        let text = fs::read_to_string(&config).expect("it exists");
+        fs::write(&config, text.replace("open = true\n", "")).expect("it can be written");
+        refused(role, &config).expect_error(1, &["has no `key`", "open = true"]);
+        assert!(
+            !dir.path().join("data").exists(),
+            "the next start would not be the first"
+        );
+    }
 }
 
 #[test]

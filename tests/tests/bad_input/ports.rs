@@ -17,7 +17,7 @@ fn a_taken_port_is_named() {
             "mgmtd = [\"127.0.0.1:1\"]\n"
         };
         let text = format!(
-            "node_id = 1\nlisten = \"{address}\"\nadmin_listen = \"127.0.0.1:0\"\ndata = \"{}\"\n{manager}",
+            "node_id = 1\nopen = true\nlisten = \"{address}\"\nadmin_listen = \"127.0.0.1:0\"\ndata = \"{}\"\n{manager}",
             dir.path().join("data").display()
         );
         fs::write(&path, text).expect("a file can be written");

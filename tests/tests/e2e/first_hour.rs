@@ -88,6 +88,22 @@ fn managers_join_with_one_invitation_and_the_files_follow_the_group() {
 }
 
 #[test]
+fn invitations_for_many_expire_also_under_a_new_leader() {
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let earlier = invite_many(&cluster, "meta");
+    until_listed(&cluster, "access list", 1, |it| it["invited"] == true);
+    cluster.kill("mgmtd-1");
+    cluster.configure("mgmtd-1", "invitation_ms", "1000");
+    cluster.start("mgmtd-1");
+    let later = invite_many(&cluster, "storage");
+    until_listed(&cluster, "access list", 0, |it| it["invited"] == true);
+    for (role, token) in [("meta", earlier), ("storage", later)] {
+        let dir = cluster.dir().join(role).display().to_string();
+        run::penstock([role, "--data", &dir, "--join", &token]).expect_error(1, &["cannot join"]);
+    }
+}
+
+#[test]
 fn options_apply_at_every_start_and_no_data_is_left_behind_on_the_first_disk() {
     let cluster = Cluster::up(&["--storage", "1"]);
     let token = invite_many(&cluster, "storage");

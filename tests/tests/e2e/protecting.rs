@@ -246,10 +246,18 @@ fn a_server_that_has_made_its_key_and_lost_it_does_not_start_open() {
     let cluster = Cluster::up(&["--open", "--storage", "1", "--replicas", "1"]);
     let own = cluster.dir().join("cluster.toml");
     let admin = local(&cluster, "admin.toml");
+    let status = || cluster.command(&["status"]).stdout;
+    assert!(status().contains("OPEN"), "{}", status());
     access(&own.display().to_string(), &["start", &admin]).expect_ok("access start");
     fs::copy(&admin, &own).expect("a file can be copied");
     wait_for_keys(&admin);
+    assert!(status().contains("OPEN"), "{}", status());
     access(&admin, &["require"]).expect_ok("access require");
+    assert!(
+        status().contains("only listed keys; encrypted: all"),
+        "{}",
+        status()
+    );
     cluster.kill("storage-1");
     let dir = cluster.dir().join("storage-1");
     let (key, next) = (dir.join("data/key"), dir.join("data/key.next"));

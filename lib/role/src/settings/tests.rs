@@ -37,6 +37,10 @@ impl Role for Example {
         &self.data
     }
 
+    fn has_key_or_is_open(&self) -> bool {
+        true
+    }
+
     fn check_values(&self) -> Result<(), StartError> {
         let reason = "too many percent".to_owned();
         (self.percent <= 100)

@@ -149,7 +149,7 @@ methods! { Mgmtd:
     SendDetails = 47, "mgmtd.details", (NodeId, NodeKind, ServerDetails) => Vec<String>, by SERVERS;
     /// The details of the servers that are alive.
     ListDetails = 48, "mgmtd.list_details", () => Vec<(NodeId, ServerDetails)>, by VIEWERS;
-    /// Adds an invitation that works for any number of servers, until it is removed
+    /// Adds an invitation that works for any number of servers, until it expires
     /// (protocol AU23).
     AddStandingInvitation = 49, "mgmtd.add_standing_invitation", AddPrincipalRequest => Principal, by ADMINS;
     /// Takes the report of a client that has a session.
