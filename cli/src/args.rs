@@ -60,8 +60,8 @@ pub(crate) struct ServeArgs {
     /// fail [default: --listen, or the address of this machine towards the managers].
     #[arg(long, value_name = "HOST:PORT|NETWORK", requires = "data")]
     pub(crate) advertise: Vec<String>,
-    /// The address of the page, /metrics, /healthz and /readyz. They need no key [default:
-    /// 127.0.0.1, with the usual port of the role plus 10].
+    /// The address of the page, /metrics, /healthz and /readyz. Paths and users need the token of
+    /// `penstock status` [default: 127.0.0.1, with the usual port of the role plus 10].
     #[arg(long, value_name = "IP:PORT", requires = "data")]
     pub(crate) admin_listen: Option<std::net::SocketAddr>,
     /// The name under which operators see this server, and to which its admin port answers

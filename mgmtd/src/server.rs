@@ -26,7 +26,7 @@ use net::{
     Endpoint,
     protection::{Afterwards, Principals},
 };
-use role::{Addresses, DataDisk, KeyStore, Reports, Role, Running, StartError, Starting};
+use role::{Addresses, Audience, DataDisk, KeyStore, Reports, Role, Running, StartError, Starting};
 use tokio::sync::watch;
 use types::{
     access::Admission,
@@ -265,7 +265,7 @@ impl Parts {
             advertise: members.get(&own).map_or(&[], std::slice::from_ref),
             admin: &config.admin_listen,
             name: &config.name,
-            pages: &self.pages(&state),
+            pages: &self.pages(endpoint, &state),
         };
         if let Some(access) = &self.access {
             access.update(&self.member.cluster(), &Principals::new());
@@ -305,7 +305,7 @@ impl Parts {
 
     /// The page and the metrics of the whole cluster. Only the leader has them. `/readyz` also
     /// requires that this manager has the log (protocol OP33).
-    fn pages(&self, state: &Readiness) -> [Page; 3] {
+    fn pages(&self, endpoint: &Endpoint, state: &Readiness) -> [Page; 3] {
         let (state, member, current_from) = (
             state.clone(),
             self.member.clone(),
@@ -325,18 +325,19 @@ impl Parts {
             Answer::readiness(&reasons)
         };
         let (env, shown, counted) = (self.env.clone(), self.manager.clone(), self.manager.clone());
-        let page = move || Answer::html(page::page(shown.view().as_deref(), env.wall()));
-        let metrics = move || {
+        let page =
+            move |audience| Answer::html(page::page(shown.view().as_deref(), env.wall(), audience));
+        let metrics = move |audience| {
             Answer::text(
                 counted
                     .view()
-                    .map(|view| view.metrics())
+                    .map(|view| view.metrics(audience))
                     .unwrap_or_default(),
             )
         };
         [
-            Page::new("/", page),
-            Page::new("/metrics", metrics),
+            Audience::page("/", endpoint, page),
+            Audience::page("/metrics", endpoint, metrics),
             Page::new("/readyz", ready),
         ]
     }

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use crate::{
-    binary, process,
+    binary, metrics, process,
     run::{self, Ended},
     wait,
 };
@@ -237,6 +237,19 @@ impl Cluster {
             .iter()
             .filter_map(|service| service.pid)
             .collect()
+    }
+
+    /// The page of the first manager, as an operator sees it.
+    pub fn dashboard(&self) -> String {
+        let path = format!("/?token={}", self.token());
+        metrics::get(&self.service("mgmtd-1").admin_address, &path).expect("it answers")
+    }
+
+    /// The token that `status` prints.
+    pub fn token(&self) -> String {
+        let status = self.command(&["status"]).stdout;
+        let line = status.lines().find_map(|line| line.strip_prefix("token "));
+        line.expect("status prints a token").trim().to_owned()
     }
 
     /// `admin chain list`.

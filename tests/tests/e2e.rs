@@ -1,6 +1,7 @@
 //! Tests with real clusters of real processes. Each test states something on which users can rely.
 
 mod access;
+mod admin_port;
 mod attacker;
 mod attributes;
 mod backups;

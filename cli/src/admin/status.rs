@@ -72,6 +72,8 @@ struct Report {
     last_backup: Option<LastBackupView>,
     /// The page of the leading manager; `None` in the first seconds of its term.
     page: Option<PageView>,
+    /// With it, admin ports show paths and users. `None` in an open cluster, which needs none.
+    token: Option<String>,
 }
 
 /// Where the page is.
@@ -146,7 +148,8 @@ struct Space {
 
 /// Runs the command.
 pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
-    let cluster = Cluster::open(env, &cluster::file(&args.cluster)?)?;
+    let file = cluster::file(&args.cluster)?;
+    let cluster = Cluster::open(env, &file)?;
     let managers = cluster.managers().await?;
     let routing = cluster.routing().await?;
     let list = policy::listed(&cluster).await?;
@@ -182,8 +185,13 @@ pub(crate) async fn run(env: &Env, args: &StatusArgs) -> anyhow::Result<()> {
     let jobs = std::mem::take(&mut overview.jobs);
     let mut details = cluster.details().await;
     let leader = managers.leader.and_then(|leader| details.remove(&leader));
+    let key = cluster::load(&file)?
+        .key
+        .0
+        .filter(|_| !policy::is_open(&list));
     let report = Report {
         last_backup,
+        token: key.map(|key| key.token()).transpose()?,
         page: leader.map(|it| PageView {
             url: format!("http://{}/", it.admin_address),
             host: it.name,
@@ -362,6 +370,7 @@ fn build_report(
         },
         last_backup: None,
         page: None,
+        token: None,
     }
 }
 
@@ -413,6 +422,9 @@ fn print(report: &Report) {
     });
     if let Some(PageView { url, host }) = &report.page {
         out::say(&format!("page      {url} on {host}"));
+    }
+    if let Some(token) = &report.token {
+        out::say(&format!("token     {token}"));
     }
     let chains = &report.chains;
     out::say(&format!(

@@ -50,6 +50,9 @@ sidecars:
 clusterDomain: cluster.local
 # The class of the volumes with the keys and the state of all servers. By default, the default class of Kubernetes.
 stateClass: ""
+# Who may reach the admin ports of managers and metadata servers besides the pods of this namespace, as peers of a NetworkPolicy.
+# For example: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+adminPortPeers: []
 # Sends the content of files in plain text, which is faster and allows RDMA. It counts only when the cluster is created.
 trustedNetwork: false
 # Gives the storage nodes /dev/infiniband. That makes them privileged. They use it only in a trusted network.

@@ -5,8 +5,11 @@
 //! `/readyz` does the same, unless the role has its own answer to whether the next server may be
 //! stopped.
 //!
-//! The port needs no key. So it refuses unknown names in `Host`: otherwise a web page could read it
-//! through the browser of an operator, by pointing its own name at this address (DNS rebinding).
+//! A page can show more to a request with a token, which it checks itself.
+//!
+//! Everything else needs no key. So the port refuses unknown names in `Host`: otherwise a web page
+//! could read it through the browser of an operator, by pointing its own name at this address (DNS
+//! rebinding).
 //!
 //! One task serves all connections, because these are few pages, which are quickly made. hyper is
 //! used directly: a web framework would take more time to compile than everything else in this
@@ -28,7 +31,7 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use hyper::{
     Method, Request, Response, StatusCode,
-    header::{ALLOW, CONTENT_TYPE, HOST},
+    header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, HOST},
     server::conn::http1,
     service::service_fn,
 };
@@ -110,6 +113,14 @@ impl Answer {
         }
     }
 
+    /// The answer to a token that is not accepted.
+    pub fn wrong_token() -> Self {
+        Self {
+            status: StatusCode::FORBIDDEN,
+            ..Self::text("this is not the token of a listed admin or viewer; `penstock status` prints yours\n".to_owned())
+        }
+    }
+
     /// A page of HTML.
     pub fn html(text: String) -> Self {
         Self {
@@ -119,11 +130,14 @@ impl Answer {
     }
 }
 
+/// Makes a page for a request with this token.
+type Make = dyn Fn(Option<&str>) -> Answer + Send + Sync;
+
 /// A page of the admin port.
 #[derive(Clone)]
 pub struct Page {
     path: &'static str,
-    make: Arc<dyn Fn() -> Answer + Send + Sync>,
+    make: Arc<Make>,
 }
 
 impl fmt::Debug for Page {
@@ -135,6 +149,15 @@ impl fmt::Debug for Page {
 impl Page {
     /// The page at `path`, such as "/workers". `make` is called for each request, and must be fast.
     pub fn new(path: &'static str, make: impl Fn() -> Answer + Send + Sync + 'static) -> Self {
+        Self::with_token(path, move |_| make())
+    }
+
+    /// A page that depends on the token of the request: `Authorization: Bearer TOKEN`, or
+    /// `?token=TOKEN` for browsers.
+    pub fn with_token(
+        path: &'static str,
+        make: impl Fn(Option<&str>) -> Answer + Send + Sync + 'static,
+    ) -> Self {
         Self {
             path,
             make: Arc::new(make),
@@ -162,10 +185,15 @@ pub async fn serve(
     let address = listener.local_addr()?;
     let more = pages.iter().position(|page| page.path == "/metrics");
     let more = more.map(|position| pages.remove(position));
-    pages.push(Page::new("/metrics", move || {
-        let more = more.as_ref().map(|page| (page.make)().text);
-        metrics::collect();
-        Answer::text(recorder.render() + &more.unwrap_or_default())
+    pages.push(Page::with_token("/metrics", move |token| {
+        let mut answer = more
+            .as_ref()
+            .map_or_else(|| Answer::text(String::new()), |page| (page.make)(token));
+        if answer.status == StatusCode::OK {
+            metrics::collect();
+            answer.text.insert_str(0, &recorder.render());
+        }
+        answer
     }));
     let health = Page::new("/healthz", move || Answer::readiness(&readiness.reasons()));
     if pages.iter().all(|page| page.path != "/readyz") {
@@ -267,12 +295,25 @@ fn answer<T>(Site { names, pages }: &Site, request: &Request<T>) -> Response<Str
         response.headers_mut().insert(ALLOW, allowed);
         return response;
     }
-    let answer = (page.make)();
+    let answer = (page.make)(token_of(request));
     *response.status_mut() = answer.status;
     let content_type = hyper::header::HeaderValue::from_static(answer.content_type);
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     *response.body_mut() = answer.text;
     response
+}
+
+fn token_of<T>(request: &Request<T>) -> Option<&str> {
+    let header = request
+        .headers()
+        .get(AUTHORIZATION)
+        .and_then(|it| it.to_str().ok());
+    header
+        .and_then(|it| it.strip_prefix("Bearer "))
+        .or_else(|| {
+            let mut fields = request.uri().query()?.split('&');
+            fields.find_map(|field| field.strip_prefix("token="))
+        })
 }
 
 /// Whether the header `Host` has an IP address, or one of these names.
@@ -345,6 +386,19 @@ mod tests {
         }
         for host in ["node1.example.org", "10.0.0.1.example.org:7410", "", "a b"] {
             assert_eq!(status(host), StatusCode::MISDIRECTED_REQUEST, "{host}");
+        }
+    }
+
+    #[test]
+    fn a_token_comes_from_the_header_or_the_query() {
+        let request = Request::get("/").header(AUTHORIZATION, "Bearer one");
+        assert_eq!(token_of(&request.body(()).unwrap()), Some("one"));
+        for (path, token) in [
+            ("/?a=b&token=two", Some("two")),
+            ("/?a=b", None),
+            ("/", None),
+        ] {
+            assert_eq!(token_of(&Request::get(path).body(()).unwrap()), token);
         }
     }
 

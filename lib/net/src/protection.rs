@@ -8,6 +8,8 @@
 //! In an open cluster, a process may have no key, and can get one while it runs. There, a
 //! connection uses TLS if both sides have keys, and servers accept every client (AU19).
 
+mod token;
+
 use std::{
     collections::BTreeMap,
     fmt,
@@ -428,7 +430,7 @@ impl Protection {
     }
 
     /// Whether this process talks with others that have no listed key.
-    pub(crate) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         admits_everyone(self.policy()) || self.own_key().is_none()
     }
 

@@ -10,6 +10,7 @@
 //! them.
 
 mod advertised;
+mod audience;
 mod claim;
 mod data_disk;
 mod error;
@@ -30,6 +31,7 @@ mod stored_map;
 
 pub use crate::{
     advertised::{advertised_address, ip_towards, is_connectable},
+    audience::Audience,
     claim::{ClaimStep, Claimant, Directory, NodeClaim},
     data_disk::DataDisk,
     error::StartError,

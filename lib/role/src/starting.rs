@@ -28,6 +28,7 @@ use types::{
 
 use crate::{
     advertised::Finder,
+    audience::Audience,
     claim::{Claimant, Claiming, Directory, NodeClaim},
     error::StartError,
     heartbeat::{self, Reporter},
@@ -138,7 +139,14 @@ impl Starting {
         shutdown: &Shutdown,
     ) -> Result<Self, StartError> {
         let workers = Workers::default();
-        let admin = serve_admin(env, addresses, readiness, &workers, shutdown.signal());
+        let admin = serve_admin(
+            env,
+            endpoint,
+            addresses,
+            readiness,
+            &workers,
+            shutdown.signal(),
+        );
         let (admin_address, admin) = admin.await.map_err(|source| StartError::Admin {
             address: addresses.admin.to_owned(),
             source,
@@ -415,6 +423,7 @@ async fn end_tasks(env: &Env, tasks: Vec<Supervised>, limit: Option<Duration>) {
 
 async fn serve_admin(
     env: &Env,
+    endpoint: &Endpoint,
     addresses: Addresses<'_>,
     readiness: &Readiness,
     workers: &Workers,
@@ -426,7 +435,16 @@ async fn serve_admin(
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let workers = workers.clone();
     let mut pages = addresses.pages.to_vec();
-    pages.push(Page::new("/workers", move || Answer::text(workers.page())));
+    pages.push(Audience::page("/workers", endpoint, move |audience| {
+        // The status of a worker can quote an error about a file.
+        Answer::text(match audience {
+            Audience::Operator => workers.page(),
+            Audience::Public => {
+                "this page needs the token that `penstock status` prints: /workers?token=TOKEN\n"
+                    .to_owned()
+            }
+        })
+    }));
     let own = addresses
         .advertise
         .iter()

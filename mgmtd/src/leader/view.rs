@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
+use role::Audience;
 use types::{
     health::{Event, Kind, Overview},
     report::QuotaUse,
@@ -36,7 +37,7 @@ impl View {
     /// The metrics of the whole cluster, in the text format of Prometheus (protocol OP26). They are
     /// not kept in the recorder of the process, because they must disappear when this manager stops
     /// leading, or a disk is removed.
-    pub(crate) fn metrics(&self) -> String {
+    pub(crate) fn metrics(&self, audience: Audience) -> String {
         let (mut text, overview) = (String::new(), &self.overview);
         let mut gauge = |name: &str, values| add_gauge(&mut text, name, values);
         let checks = Kind::of_managers().map(|kind| {
@@ -88,7 +89,10 @@ impl View {
         );
         self.add_disk_metrics(&mut text);
         self.add_traffic_metrics(&mut text);
-        self.add_quota_metrics(&mut text);
+        self.add_quota_metrics(&mut text, audience);
+        if audience == Audience::Operator {
+            self.add_client_metrics(&mut text);
+        }
         text
     }
 
@@ -138,6 +142,9 @@ impl View {
             metrics::CLUSTER_OPERATIONS_PER_SECOND,
             of_nodes(&mut operations),
         );
+    }
+
+    fn add_client_metrics(&self, text: &mut String) {
         let of_clients = |value: fn(&Load) -> u64| {
             let clients = self.clients.iter();
             clients
@@ -153,16 +160,16 @@ impl View {
         );
     }
 
-    fn add_quota_metrics(&self, text: &mut String) {
+    fn add_quota_metrics(&self, text: &mut String, audience: Audience) {
         let mut gauge = |name, values: fn(&QuotaUse) -> [Option<u64>; 2]| {
             let values = self.facts.quotas().flat_map(|quota| {
                 let units = ["bytes", "files"].into_iter().zip(values(quota));
                 units.filter_map(|(unit, value)| {
-                    let labels = format!(
-                        r#"inode="{}",path="{}",unit="{unit}""#,
-                        quota.top,
-                        plain(&quota.path)
-                    );
+                    let path = match audience {
+                        Audience::Operator => format!(r#"path="{}","#, plain(&quota.path)),
+                        Audience::Public => String::new(),
+                    };
+                    let labels = format!(r#"inode="{}",{path}unit="{unit}""#, quota.top);
                     Some((labels, value? as f64))
                 })
             });

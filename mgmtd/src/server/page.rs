@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use common::{env::WallTime, text};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use role::Audience;
 use types::{
     health::Severity,
     id::{DiskIndex, NodeId},
@@ -33,7 +34,7 @@ const DETAILED_MAX: usize = 12;
 const CHECKS_MAX: usize = 5;
 
 /// The whole page. A manager that does not lead says why it cannot show the cluster.
-pub(crate) fn page(view: Result<&View, &Status>, now: WallTime) -> String {
+pub(crate) fn page(view: Result<&View, &Status>, now: WallTime, audience: Audience) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -48,12 +49,19 @@ pub(crate) fn page(view: Result<&View, &Status>, now: WallTime) -> String {
                 p #stale hidden { "The manager does not answer. This is what it has shown last." }
                 main {
                     @match view {
-                        Ok(view) => (cluster(view, now)),
+                        Ok(view) => (cluster(view, now, audience)),
                         Err(status) => {
                             h1 { "Penstock" }
                             p { "Only the leading manager shows the cluster. Open this page on its admin port." }
                             p.quiet { (status.message.split('#').next().unwrap_or_default()) }
                         }
+                    }
+                }
+                @if audience == Audience::Public {
+                    form.quiet {
+                        "Details need the token that " code { "penstock status" } " prints: "
+                        input type="password" name="token" aria-label="token" required;
+                        " " button { "Show" }
                     }
                 }
                 script { (PreEscaped(include_str!("page/refresh.js"))) }
@@ -63,7 +71,7 @@ pub(crate) fn page(view: Result<&View, &Status>, now: WallTime) -> String {
     page.into_string()
 }
 
-fn cluster(view: &View, now: WallTime) -> Markup {
+fn cluster(view: &View, now: WallTime, audience: Audience) -> Markup {
     let (overview, space) = (&view.overview, &view.facts.space);
     let worst = overview.checks.first().map(|check| check.severity);
     let (class, verdict) = match worst {
@@ -71,6 +79,8 @@ fn cluster(view: &View, now: WallTime) -> Markup {
         Some(Severity::Warning) => ("warning", "needs attention"),
         Some(Severity::Note) | None => ("good", "healthy"),
     };
+    // The texts of checks and events name paths and clients.
+    let is_operator = audience == Audience::Operator;
     let usable = |bytes: u64| text::bytes(bytes / u64::from(space.replicas.max(1)));
     html! {
         h1 { "Penstock " span.badge.(class) { (verdict) } }
@@ -79,19 +89,22 @@ fn cluster(view: &View, now: WallTime) -> Markup {
             (overview.chains.complete) " of " (overview.chains.total) " chains are complete."
         }
         @for checks in overview.checks.chunk_by(|one, other| one.id == other.id) {
-            @for check in checks.iter().take(CHECKS_MAX) {
-                div.check.(check.severity.word()) { (check.text) div.remedy { (check.remedy) } }
+            @if is_operator {
+                @for check in checks.iter().take(CHECKS_MAX) {
+                    div.check.(check.severity.word()) { (check.text) div.remedy { (check.remedy) } }
+                }
+                @if checks.len() > CHECKS_MAX { p.quiet { "and " (checks.len() - CHECKS_MAX) " more like these" } }
+            } @else {
+                div.check.(checks[0].severity.word()) { (checks[0].id) ": " (checks.len()) }
             }
-            @if checks.len() > CHECKS_MAX { p.quiet { "and " (checks.len() - CHECKS_MAX) " more like these" } }
         }
         (jobs(&overview.jobs))
         (charts::charts(&view.traffic, now))
-        (clients(view))
-        (filesets(view))
+        @if is_operator { (clients(view)) (filesets(view)) }
         (storage(view))
         (servers(view))
         (chains(view))
-        @if !view.events.is_empty() {
+        @if is_operator && !view.events.is_empty() {
             h2 { "Events" }
             table {
                 @for event in &view.events {

@@ -186,6 +186,7 @@ def test_helm_refuses_wrong_values_and_renders_no_secret(world):
     assert first == second and "kind: Secret" not in first and "helm.sh/hook" not in first and 'bytesPerFile: "16777216"' in first
     subprocess.run(["kubectl", "apply", "--dry-run=server", "--warnings-as-errors", "-f", "-"], input=first, text=True, check=True, stdout=subprocess.DEVNULL)
     assert "--bootstrap --no-start --trusted-network" in first
+    assert first.count("kind: NetworkPolicy") == first.count('from: [{"podSelector":{}}]') == 2
     with_snapshots = run("helm", "template", "all", CHART, "--set", "image=x,snapshots=true")
     for part in ["name: snapshotter", "volumesnapshotcontents", "kind: VolumeSnapshotClass"]:
         assert part in with_snapshots and part not in first, part

@@ -207,8 +207,7 @@ fn the_dashboard_and_the_status_show_a_trash_that_loses_files_early() {
         .expect_ok("fileset set");
     let expect = |text: &str| {
         wait::until(text, Duration::from_secs(90), || {
-            let page = tests::metrics::get(&cluster.service("mgmtd-1").admin_address, "/")
-                .expect("it answers");
+            let page = cluster.dashboard();
             page.contains(text).then_some(()).ok_or(page)
         });
     };

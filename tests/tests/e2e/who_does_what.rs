@@ -71,7 +71,7 @@ fn top_names_the_one_of_ten_programs_that_causes_the_load() {
         first("clients").starts_with(mount["host"].as_str().expect("a host")),
         "{top}"
     );
-    let page = metrics::get(&cluster.service("mgmtd-1").admin_address, "/").expect("it answers");
+    let page = cluster.dashboard();
     assert!(
         page.contains(first("clients")) && page.contains("<polyline"),
         "{page}"

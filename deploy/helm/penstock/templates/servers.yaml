@@ -18,6 +18,21 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "penstock.labels" $role | nindent 4 }}
   ports: [{name: admin, port: {{ add $port 10 }}}]
+{{- if not $isStorage }}
+---
+# Storage nodes have the network of their machine, to which no such policy applies.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "penstock.metadata" $role }}
+spec:
+  podSelector:
+    matchLabels: {{- include "penstock.labels" $role | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: {{ $port }}}]
+    - ports: [{port: {{ add $port 10 }}}]
+      from: {{ concat (list (dict "podSelector" (dict))) ($.Values.adminPortPeers | default (list)) | toJson }}
+{{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -208,7 +208,7 @@ fn the_page_shows_texts_of_other_machines_as_text() {
         is_end: false,
         text: HOSTILE.to_owned(),
     });
-    let page = page::page(Ok(&view), WallTime(0));
+    let page = page::page(Ok(&view), WallTime(0), role::Audience::Operator);
     assert_eq!(page.matches("<script>").count(), 1, "{page}");
     assert_eq!(page.matches("&lt;script&gt;").count(), 7, "{page}");
 }
@@ -231,7 +231,7 @@ fn the_alert_rules_and_the_dashboard_agree_with_the_code() {
         let has_alert = rules.contains(&format!("check=\"{}\"", kind.id()));
         assert_eq!(has_alert, kind.severity() != Severity::Note, "{kind:?}");
     }
-    let metrics = view_of(&Model::new(1, 1, 0)).metrics();
+    let metrics = view_of(&Model::new(1, 1, 0)).metrics(role::Audience::Operator);
     let is_letter = |letter: char| letter.is_ascii_lowercase() || letter == '_';
     let words = [rules, dashboard]
         .into_iter()
