@@ -267,7 +267,7 @@ pub(crate) async fn as_client(
 
 /// The configuration of a server. Errors in it are reported when it is loaded.
 fn settings(dir: &Path) -> Table {
-    let text = fs::read_to_string(dir.join(CONFIG)).unwrap_or_default();
+    let text = common::config::read(&dir.join(CONFIG)).unwrap_or_default();
     text.parse().unwrap_or_default()
 }
 

@@ -185,9 +185,9 @@ impl Setup<'_> {
         if !self.args.pod.ends_with("-0") {
             return Ok(());
         }
-        let settings = fs::read(&self.args.settings).context("cannot read the settings")?;
+        let settings = common::config::read(&self.args.settings)?;
         let settings: Settings =
-            serde_json::from_slice(&settings).context("cannot use the settings")?;
+            serde_json::from_str(&settings).context("cannot use the settings")?;
         let addresses = Vec::from_iter(group.members.into_iter().map(|(_, address)| address));
         for content in self.update_secrets(&settings, &cluster, &addresses).await? {
             if content == Content::DriverKey {

@@ -8,12 +8,15 @@ pub mod memory;
 
 use std::{
     fmt::Write as _,
-    io,
+    io::{self, Read as _},
     path::{Path, PathBuf},
 };
 
 use documented::DocumentedFields;
 use serde::{Serialize, de::DeserializeOwned};
+
+/// The largest file with settings. Its parser needs several times as much memory.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The settings of a role.
 pub trait Config: Serialize + DeserializeOwned + Default + DocumentedFields {
@@ -123,12 +126,34 @@ pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
 /// Reads the text of a configuration file.
 ///
 /// # Errors
-/// `Read`
+/// `Read`; see `read_text`.
 pub fn read(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+    read_text(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
     })
+}
+
+/// Reads a file that a user has named as one with settings or credentials.
+///
+/// # Errors
+/// When it cannot be read, is too large, or is empty. An empty file is usually the result of a
+/// failed copy, and must not stand for all defaults.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    let refuse = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(refuse(
+            "it is larger than 1 MiB; check that this is the right file",
+        ));
+    }
+    if bytes.trim_ascii().is_empty() {
+        return Err(refuse("it is empty; restore it, or name another file"));
+    }
+    String::from_utf8(bytes)
+        .map_err(|_| refuse("it is not text; check that this is the right file"))
 }
 
 /// Reads a configuration from text.
@@ -218,7 +243,7 @@ pub fn edit(
         os::unix::fs::{MetadataExt as _, fchown},
     };
     let path = path.canonicalize()?;
-    let old = fs::read_to_string(&path)?;
+    let old = read_text(&path)?;
     // The error would quote a line, which may have a secret key.
     let mut document: toml_edit::DocumentMut = old
         .parse()
@@ -242,7 +267,7 @@ pub fn edit(
         copy_acl(&path, &file)?;
         file.set_permissions(found.permissions())?;
         file.sync_all()?;
-        if fs::read_to_string(&path)? != old {
+        if read_text(&path)? != old {
             return Err(Error::other("another program is changing it"));
         }
         fs::rename(&temporary, &path)

@@ -46,7 +46,7 @@ impl KeysFile {
     }
 
     fn load(&self) -> io::Result<AwsCredential> {
-        let text = std::fs::read_to_string(&self.path)?;
+        let text = common::config::read_text(&self.path)?;
         parse(&text, &self.profile).ok_or_else(|| {
             let message = format!(
                 "it has no section [{}] with aws_access_key_id and aws_secret_access_key",

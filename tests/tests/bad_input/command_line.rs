@@ -35,6 +35,22 @@ fn a_missing_configuration_or_cluster_is_named() {
 }
 
 #[test]
+fn a_file_of_settings_that_is_empty_or_endless_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory can be made");
+    let empty = dir.path().join("empty.toml").display().to_string();
+    fs::write(&empty, "\n").expect("a file can be written");
+    for (path, reason) in [(&*empty, "it is empty"), ("/dev/zero", "larger than 1 MiB")] {
+        for [command, option] in [
+            ["status", "--cluster"],
+            ["storage", "--config"],
+            ["mgmtd", "--config"],
+        ] {
+            run::penstock([command, option, path]).expect_error(1, &[path, reason]);
+        }
+    }
+}
+
+#[test]
 fn every_role_prints_its_configuration() {
     for role in ["mgmtd", "meta", "storage", "mover"] {
         let printed = run::penstock([role, "--print-config"])
