@@ -14,6 +14,8 @@ SHAPES = {
     "fdb": ["--meta", 2],
     "embedded": ["--open"],
 }
+# The flag of `upgrade finish` for each store, and what is encrypted afterwards.
+CHOICES = {"chains": ("--encrypt", "all"), "fdb": ("--trusted-network", "names"), "embedded": ("--open", None)}
 
 
 def attempt(*command):
@@ -92,14 +94,18 @@ class World(Cluster):
 
     def finish_command(self):
         """The only place that knows the arguments of `upgrade finish`."""
-        return [NEW, "admin", "upgrade", "finish"]
+        return [NEW, "admin", "upgrade", "finish", CHOICES[self.store][0]]
 
     def is_upgrading(self):
         return any(check["id"] == "upgrading" for check in self.status()["checks"])
 
     def finish(self):
         until("the note about the upgrade", self.is_upgrading, pause=0.2)
+        choice, encryption = CHOICES[self.store]
+        undecided = subprocess.run(self.finish_command()[:-1], capture_output=True, text=True)
+        assert undecided.returncode == 2 and choice in undecided.stderr and self.is_upgrading(), undecided.stderr
         run(*self.finish_command())
+        assert json.loads(attempt(NEW, "status", "--json").stdout)["encryption"] == encryption
         until("the end of the note about the upgrade", lambda: not self.is_upgrading(), pause=0.2)
 
     def check(self):
