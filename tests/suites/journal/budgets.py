@@ -89,7 +89,7 @@ def transactions():
 
 
 def creates(count=2000):
-    with Measured("--transport", "tcp") as cluster:
+    with Measured("--trusted-network", "--transport", "tcp") as cluster:
         processes = [it for name in cluster.services() for it in cluster.processes(name)]
 
         def counts():
@@ -111,7 +111,7 @@ def creates(count=2000):
 
 def data(reads=16_384):
     """A small file is one update, and small direct reads share their requests (protocol SP2)."""
-    with Measured("--transport", "tcp", "--storage", "1", "--kv", "embedded") as cluster:
+    with Measured("--trusted-network", "--transport", "tcp", "--storage", "1", "--kv", "embedded") as cluster:
         updates = lambda: cluster.metric("storage", "penstock_storage_updates_total")
         before = updates()
         for number in range(FILES):
