@@ -528,8 +528,6 @@ async fn start(
         resumed: Arc::default(),
         log: log.as_ref().map(|it| it.activity.clone()),
     };
-    starting.start(settled.then(FilesetReports::new(&namespace, mgmtd)));
-    starting.start(settled.then(LevelWatch::new(&namespace, mgmtd)));
     start_reports(config, links, check, &mut starting, settled.clone());
     start_lease_workers(config, &namespace, kv, &mut starting, &settled, refuse);
     start_workers(config, &namespace, &mut starting, &settled);
@@ -541,7 +539,7 @@ async fn start(
     })
 }
 
-/// Starts what tells the managers of this server.
+/// Starts what tells the managers of this server, and asks them for the level.
 fn start_reports(
     config: &MetaConfig,
     links: Links,
@@ -562,6 +560,8 @@ fn start_reports(
         ..
     } = links;
     let (quotas, namespace) = (check.quotas.clone(), check.namespace.clone());
+    starting.start(settled.then(FilesetReports::new(&namespace, &mgmtd)));
+    starting.start(settled.then(LevelWatch::new(&namespace, &mgmtd)));
     starting.report(
         Reports::new(node, kind, mgmtd.clone())
             .hurried_by(check.resumed.clone())

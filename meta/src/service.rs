@@ -19,6 +19,7 @@ mod routes;
 pub mod truncate;
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -442,14 +443,7 @@ impl Namespace {
                 }
             }
             Need::Permit(growth) => self.add_permit(ctx, growth, deadline).await?,
-            Need::Release { inode, clients } => {
-                // A client of the previous server hears no question before it has a term here.
-                let (own, now) = (Some(ctx.caller.client), self.env.now());
-                self.leases.until_terms_end(own, false, now).await;
-                let holders = clients.into_iter().map(|client| (client, inode));
-                self.ask_for_unused(holders.collect(), deadline).await?;
-                ctx.released.push(inode);
-            }
+            Need::Release { inode, clients } => self.release(ctx, inode, clients, deadline).await?,
             Need::Locks { inode, client } => {
                 let are_stored = self.ask_for_locks(inode, client, deadline).await?;
                 ctx.locks_are_kept = !are_stored;
@@ -458,6 +452,23 @@ impl Namespace {
         if may_be_long {
             ctx.now_ns = self.clock.now(&self.env);
         }
+        Ok(())
+    }
+
+    /// Asks the writers of a file to finish their releases (protocol CL12).
+    async fn release(
+        &self,
+        ctx: &mut Context<'_>,
+        inode: InodeId,
+        clients: BTreeSet<ClientId>,
+        deadline: Instant,
+    ) -> Result<(), MetaError> {
+        // A client of the previous server hears no question before it has a term here.
+        let (own, now) = (Some(ctx.caller.client), self.env.now());
+        self.leases.until_terms_end(own, false, now).await;
+        let holders = clients.into_iter().map(|client| (client, inode));
+        self.ask_for_unused(holders.collect(), deadline).await?;
+        ctx.released.push(inode);
         Ok(())
     }
 

@@ -132,9 +132,11 @@ impl Closes {
             self.writes.written_back(file).await;
             Box::pin(self.reports.until_edits_end(file)).await;
             let _exchange = file.exchange.lock().await;
-            // If other clients still write, the end of this session does not make the metadata
-            // server ask the chains.
-            if file.state.get(InodeState::is_unsure)
+            // While other sessions go on, the end of this one does not make the metadata server ask
+            // the chains for the length or the holes.
+            if file
+                .draft()
+                .is_some_and(|it| it.report.ask_chains || it.report.count_holes)
                 && let Err(status) = Box::pin(self.reports.report(file)).await
             {
                 tracing::debug!(inode = file.inode.0, %status, "the close reports the length");

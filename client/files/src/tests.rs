@@ -56,7 +56,7 @@ async fn leased() -> (Fixture, HandleId) {
 
 /// `storage` makes the storage node.
 async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fixture {
-    let (env, shutdown) = (Env::seeded(1), Shutdown::new());
+    let (env, shutdown, id) = (Env::seeded(1), Shutdown::new(), ClientId(1));
     let world = Arc::new(Mutex::new(World {
         rare: types::rare::Rare::NONE,
         length: 10,
@@ -98,7 +98,6 @@ async fn fixture_over(storage: impl FnOnce(&Env, &SharedWorld) -> Router) -> Fix
     }
     let routing = RoutingCache::detached(&env);
     routing.offer(map());
-    let id = ClientId(1);
     let client = Client {
         usage: client::Usage::default(),
         leases: MetaLeases::new(&env),

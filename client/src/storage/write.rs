@@ -587,14 +587,8 @@ impl Shared {
             let waited = match not_done {
                 // The guard may have failed because of this very update.
                 NotDone::Refused(status) if may_have_run && is_old(first) => {
-                    return (
-                        Err(Status {
-                            code: StatusCode::Abandoned,
-                            ..status
-                        }
-                        .unknown()),
-                        true,
-                    );
+                    let code = StatusCode::Abandoned;
+                    return (Err(Status { code, ..status }.unknown()), true);
                 }
                 NotDone::Refused(status) => return (Err(status), true),
                 // A repetition would not have the same bytes.

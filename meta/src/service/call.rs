@@ -25,6 +25,7 @@ use crate::{
 const HAS_RESPONSE: &str = "only a run with a response is committed";
 
 /// What `Operation` says about a request before it runs.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Plan<'a> {
     /// The number of the method, if the result of the request is stored.
     pub(super) recorded_as: Option<u16>,

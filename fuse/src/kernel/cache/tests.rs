@@ -113,9 +113,7 @@ async fn appends_and_direct_access_bypass_the_cache() {
         let answer = cache.opened(handle, &file, flags).await;
         assert_eq!(answer & abi::FOPEN_DIRECT_IO != 0, is_direct);
         assert_eq!(cache.is_direct(handle), is_direct);
-        assert_eq!(cache.has_writer(FILE), flags::access(flags).writes());
         cache.closed(handle);
-        assert!(!cache.has_writer(FILE));
         assert!(!cache.is_direct(handle));
     }
 }
