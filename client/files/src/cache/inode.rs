@@ -362,12 +362,13 @@ impl InodeState {
     }
 
     /// The metadata server has ended a session with this report and returned the inode. While other
-    /// sessions write, it leaves open whether a truncate by another client has cut writes, until a
-    /// later report.
+    /// sessions write, it counts no holes and leaves open whether a truncate by another client has
+    /// cut writes, until a later report.
     pub(crate) fn closed(&mut self, draft: &Draft, inode: &Inode) {
         self.learn(inode, None);
         let report = draft.report;
-        let is_accepted = !report.ask_chains && report.truncate_version == self.truncate_version;
+        let needs_chains = report.ask_chains || report.count_holes;
+        let is_accepted = !needs_chains && report.truncate_version == self.truncate_version;
         if is_accepted || self.sessions.len() <= 1 {
             self.cover(draft);
         }

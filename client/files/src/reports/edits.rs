@@ -81,7 +81,8 @@ impl Reports {
     pub(super) async fn send_refused_edits(&self, file: &OpenFile) -> Result<(), Status> {
         while let Some((author, edit)) = file.state.get(InodeState::first_edit) {
             // Otherwise the next process could take this request for the one of the operation.
-            match operation::without_origin(self.send_edit(&author, file.inode, edit)).await {
+            let sending = self.send_while_young(&author, file.inode, edit);
+            match operation::without_origin(sending).await {
                 Ok(()) => file.state.apply(InodeState::made_first_edit),
                 Err(status) if is_final(&status) => self.lose_edits(file, status),
                 Err(status) => return Err(status),
@@ -90,12 +91,30 @@ impl Reports {
         Ok(())
     }
 
-    async fn send_edit(&self, author: &Identity, inode: InodeId, edit: Edit) -> Result<(), Status> {
-        let age = Duration::from_nanos(self.ctx.env().wall().0.saturating_sub(edit.at_ns));
-        if age >= RESEND_LIMIT {
-            let message = "another client has changed the file while this one was cut off, or the grant no longer allows it";
-            return Err(Status::new(StatusCode::DataLost, message));
+    /// The limit also ends the repetitions of the request, which have none on a hard mount.
+    async fn send_while_young(
+        &self,
+        author: &Identity,
+        inode: InodeId,
+        edit: Edit,
+    ) -> Result<(), Status> {
+        let env = self.ctx.env();
+        let age = Duration::from_nanos(env.wall().0.saturating_sub(edit.at_ns));
+        if age < RESEND_LIMIT
+            && let Ok(result) = env
+                .timeout(
+                    RESEND_LIMIT.saturating_sub(age),
+                    self.send_edit(author, inode, edit),
+                )
+                .await
+        {
+            return result;
         }
+        let message = "another client has changed the file while this one was cut off, or the grant no longer allows it";
+        Err(Status::new(StatusCode::DataLost, message))
+    }
+
+    async fn send_edit(&self, author: &Identity, inode: InodeId, edit: Edit) -> Result<(), Status> {
         let _change = self.ctx.cache.change(inode);
         let (name, value) = match edit.change {
             EditChange::Attributes(change) => {

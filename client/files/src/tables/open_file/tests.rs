@@ -114,6 +114,19 @@ fn a_close_beside_other_writers_does_not_settle_the_length() {
 }
 
 #[test]
+fn a_close_beside_other_writers_leaves_the_holes_to_be_counted() {
+    let (_, file) = open(&inode(0, 0));
+    for session in [8, 9] {
+        file.state
+            .apply(|it| it.add_session(SessionId(session), &Identity::default()));
+    }
+    file.state.apply(InodeState::changed_holes);
+    let draft = file.draft().unwrap();
+    file.state.apply(|it| it.closed(&draft, &inode(0, 0)));
+    assert!(file.draft().unwrap().report.count_holes);
+}
+
+#[test]
 fn writes_that_skip_the_end_of_a_chunk_or_may_fill_a_hole_are_noted() {
     let (_, file) = open(&inode(100, 0));
     let chunk = u64::from(file.layout.chunk_size);
