@@ -109,6 +109,7 @@ impl Closes {
 
     async fn store(&self, file: &Arc<OpenFile>) -> Result<(), Status> {
         self.writes.write_back_at_close(file).await?;
+        file.state.apply(InodeState::recount_holes);
         self.reports.report_sent(file).await?;
         file.check_kept()
     }

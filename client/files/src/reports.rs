@@ -142,6 +142,9 @@ impl Reports {
                 Ok(inode) if draft.is_missing_in(&inode) => {}
                 Ok(inode) => {
                     file.state.apply(|it| it.reported(&draft, &inode));
+                    if durable {
+                        file.state.apply(|it| it.synced(&draft));
+                    }
                     if !file.has_edits() {
                         return Ok(Some(inode));
                     }

@@ -154,6 +154,8 @@ pub(crate) struct InodeState {
     /// file was opened.
     has_holes: bool,
     had_holes: bool,
+    /// The report of an fsync has left such holes uncounted.
+    has_uncounted_holes: bool,
     /// A truncate failed here and may still happen. The number counts failed attempts to complete
     /// it.
     unended_truncate: Option<u32>,
@@ -195,6 +197,7 @@ impl InodeState {
             is_unsure: false,
             has_holes: false,
             had_holes: false,
+            has_uncounted_holes: false,
             unended_truncate: None,
             phase: Phase::Open,
             modified: Modified::Before,
@@ -278,6 +281,19 @@ impl InodeState {
         (self.has_holes, self.had_holes) = (true, true);
         // Otherwise the reply to an earlier report would clear the mark.
         self.written += 1;
+    }
+
+    /// The metadata server has accepted this report of an fsync, for which it counts no holes.
+    pub(crate) fn synced(&mut self, draft: &Draft) {
+        self.has_uncounted_holes |= draft.report.count_holes;
+    }
+
+    /// Makes the next report count the holes that an fsync has left uncounted, so that `st_blocks`
+    /// is right after a close.
+    pub(crate) fn recount_holes(&mut self) {
+        if std::mem::take(&mut self.has_uncounted_holes) {
+            self.changed_holes();
+        }
     }
 
     /// A write has failed, maybe in part, or the previous process has appended to the file. The

@@ -68,7 +68,7 @@ impl Operation for Sync {
         resizing::take_report(&mut inode, report)?;
         let count_holes = report.count_holes && inode.layout().is_some_and(|it| can_count(ctx, it));
         // An fsync happens often and should not wait for the count. The holes are counted when the
-        // last session ends. But a quota would take them for data until then.
+        // file is closed. But a quota would take them for data until then.
         let count_now = count_holes && (!request.durable || inode.is_counted());
         if report.ask_chains || count_now {
             let count = if count_now {

@@ -127,6 +127,22 @@ fn a_close_beside_other_writers_leaves_the_holes_to_be_counted() {
 }
 
 #[test]
+fn a_close_counts_the_holes_that_an_fsync_has_left() {
+    let (_, file) = open(&inode(0, 0));
+    file.state.apply(InodeState::changed_holes);
+    let draft = file.draft().unwrap();
+    file.state.apply(|it| it.reported(&draft, &inode(0, 0)));
+    file.state.apply(|it| it.synced(&draft));
+    assert!(file.draft().is_none());
+    file.state.apply(InodeState::recount_holes);
+    let draft = file.draft().unwrap();
+    assert!(draft.report.count_holes);
+    file.state.apply(|it| it.reported(&draft, &inode(0, 0)));
+    file.state.apply(InodeState::recount_holes);
+    assert!(file.draft().is_none());
+}
+
+#[test]
 fn writes_that_skip_the_end_of_a_chunk_or_may_fill_a_hole_are_noted() {
     let (_, file) = open(&inode(100, 0));
     let chunk = u64::from(file.layout.chunk_size);
