@@ -118,13 +118,14 @@ impl TestDirectory<'_> {
             }
             _ => fs::write(&path, DATA)?,
         }
+        // The session ends in the background. An open beside that would leave no valid attributes.
+        metrics::calls_when_quiet(self.admin_address);
         match operation {
             "open, read, close" => {
                 fadvise(File::open(&path)?, 0, None, Advice::DontNeed)?;
                 self.count(read)
             }
             "open, read, close; after a change" => {
-                metrics::calls_when_quiet(self.admin_address);
                 File::options()
                     .write(true)
                     .open(&path)?
