@@ -400,3 +400,26 @@ async fn a_file_without_a_name_ends_with_its_session_or_gets_one() {
         check(&*world.kv).await;
     }
 }
+
+/// A file of release 0.3.0 can have more. The test only stores the number of the names.
+#[tokio::test]
+async fn a_file_gets_at_most_65_000_names_and_can_always_lose_one() {
+    let world = World::new().await;
+    let id = world.file(ROOT, "a").await.id;
+    world.link(id, ROOT, "b").await.unwrap();
+    world.link(id, ROOT, "c").await.unwrap();
+    let mut file = world.get(id).await.unwrap();
+    file.nlink = 65_001;
+    world
+        .write(|txn| meta::store::inode::store(txn, &file))
+        .await;
+    for name in ["b", "c"] {
+        let refused = world.link(id, ROOT, "new").await;
+        assert_eq!(refused, Err(StatusCode::LinkLimit));
+        let renamed = world.rename((ROOT, name), (ROOT, "old"), RenameMode::Replace);
+        renamed.await.unwrap();
+        world.unlink(ROOT, "old").await.unwrap();
+    }
+    world.link(id, ROOT, "new").await.unwrap();
+    assert_eq!(world.get(id).await.unwrap().nlink, 65_000);
+}

@@ -1,6 +1,8 @@
 //! Extended attributes: values, limits, and which users can read and set them (xattr(7)).
 
+use meta::store;
 use types::{
+    acl::{ACCESS_ATTRIBUTE, DEFAULT_ATTRIBUTE},
     id::InodeId,
     rpc::meta::{
         AttrChange, Create, GetXattr, InodeRequest, ListXattrs, RemoveXattr, Rename, RenameMode,
@@ -97,16 +99,60 @@ async fn values_are_kept_replaced_and_removed_with_the_inode() {
 async fn names_and_values_have_at_most_64_kib_together() {
     let world = World::new().await;
     let file = world.file(ROOT, "a").await.id;
-    let limit = (64 << 10) - "user.a".len();
+    let limit = (64 << 10) - 16 - "user.a".len();
     let set = |name: &'static str, length: usize| {
         world.run::<SetXattr>(value(file, name, &vec![7; length], XattrMode::Any))
     };
     assert_eq!(set("user.a", limit + 1).await, Err(StatusCode::NoSpace));
     assert_eq!(set("user.a", limit).await, Ok(()));
     // The old value of a replaced attribute does not count.
-    assert_eq!(set("user.a", limit - 7).await, Ok(()));
+    assert_eq!(set("user.a", limit - 23).await, Ok(()));
     assert_eq!(set("user.bc", 1).await, Err(StatusCode::NoSpace));
     assert_eq!(set("user.b", 1).await, Ok(()));
+}
+
+#[tokio::test]
+async fn all_names_that_can_be_stored_fit_into_one_list() {
+    let world = World::new().await;
+    let (root, directory) = (Identity::root(), world.mkdir(ROOT, "a").await);
+    // The longest names leave the least space in the list.
+    for number in 0..300 {
+        let name = format!("user.{number:0250}");
+        let expected = if number < 240 {
+            Ok(())
+        } else {
+            Err(StatusCode::NoSpace)
+        };
+        assert_eq!(world.set(&root, directory, &name).await, expected);
+    }
+    let names = world.names_of_xattrs(&root, directory).await;
+    let listed: usize = names.iter().map(|name| name.len() + 1).sum();
+    assert!(listed + ACCESS_ATTRIBUTE.len() + DEFAULT_ATTRIBUTE.len() + 2 <= 64 << 10);
+}
+
+/// Release 0.3.0 has counted only names and values.
+#[tokio::test]
+async fn attributes_above_the_limit_can_be_read_and_can_shrink() {
+    let world = World::new().await;
+    let (root, file) = (Identity::root(), world.file(ROOT, "a").await.id);
+    for name in ["user.a", "user.b"] {
+        world.set(&root, file, name).await.unwrap();
+    }
+    let large = vec![7; (64 << 10) - 13];
+    world
+        .write(|txn| store::xattr::store(txn, file, b"user.a", &large))
+        .await;
+    let read = world.run::<GetXattr>(of(file, "user.a")).await;
+    assert_eq!(read.as_ref(), Ok(&large));
+    let set = |name: &'static str, length: usize| {
+        world.run::<SetXattr>(value(file, name, &vec![7; length], XattrMode::Any))
+    };
+    assert_eq!(set("user.c", 0).await, Err(StatusCode::NoSpace));
+    assert_eq!(set("user.b", 2).await, Err(StatusCode::NoSpace));
+    assert_eq!(set("user.b", 1).await, Ok(()));
+    assert_eq!(set("user.b", 0).await, Ok(()));
+    world.run::<RemoveXattr>(of(file, "user.a")).await.unwrap();
+    assert_eq!(set("user.c", 100).await, Ok(()));
 }
 
 #[tokio::test]

@@ -22,8 +22,9 @@ use crate::{
 };
 use crate::{operation::Context, rules::permission::Ownership};
 
-/// The most names of an inode: the largest number that every stat(2) can show as a signed value.
-pub const NLINK_MAX: u32 = i32::MAX as u32;
+/// The most names of an inode, as in ext4. A quota counts inodes, so this bounds the names in it.
+/// An inode of release 0.3.0 can have more, and then only gets no further ones.
+pub const NLINK_MAX: u32 = 65_000;
 
 /// How an inode gets a name.
 #[derive(Clone, Copy, Debug)]

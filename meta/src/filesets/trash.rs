@@ -315,6 +315,7 @@ async fn restore_selected(
             MetaError::AccessDenied { .. }
             | MetaError::NotPermitted { .. }
             | MetaError::NotInTrash
+            | MetaError::LinkLimit { .. }
             | MetaError::CrossesBorder(Border::Limits),
         ) => Ok(TrashRestored { refused: 1, ..none }),
         Err(error) => Err(error),
@@ -347,6 +348,9 @@ async fn restorable(
         |one: &LimitMember, all: &LimitMember| all.quotas.iter().any(|it| !one.has_quota(it.top));
     if inode.nlink > 0 && lacks(&own, &other) && lacks(&other, &own) {
         return Err(MetaError::CrossesBorder(Border::Limits));
+    }
+    if inode.nlink >= naming::NLINK_MAX {
+        return Err(MetaError::LinkLimit { inode: inode.id });
     }
     Ok(inode.id)
 }

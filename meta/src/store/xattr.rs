@@ -82,8 +82,13 @@ pub async fn drop_capability(txn: &mut dyn Transaction, inode: &Inode) -> Result
     Ok(())
 }
 
-/// The most bytes of all names and values of an inode together (protocol N9).
+/// The most bytes of all attributes of an inode together (protocol N9). It is also the longest list
+/// of names that listxattr(2) can return.
 const TOTAL_MAX: usize = 64 << 10;
+
+/// What an attribute counts besides its name and its value, as in ext4. This covers the rest of its
+/// key. In a list, it covers the NUL after its name, and leaves space for the names of the ACLs.
+const OVERHEAD_BYTES: usize = 16;
 
 /// Stores an attribute that is no ACL. The caller checks the permission.
 pub(crate) async fn set(
@@ -94,10 +99,13 @@ pub(crate) async fn set(
     mode: XattrMode,
 ) -> Result<(), MetaError> {
     let there = list(txn, inode).await?;
-    check_mode(mode, inode, there.iter().any(|(other, _)| other == name))?;
-    let others = there.iter().filter(|(other, _)| other != name);
-    let others: usize = others.map(|(name, length)| name.len() + length).sum();
-    if others + name.len() + value.len() > TOTAL_MAX {
+    let old = there.iter().find(|(other, _)| other == name);
+    check_mode(mode, inode, old.is_some())?;
+    let size = |name: &[u8], length: usize| OVERHEAD_BYTES + name.len() + length;
+    let before: usize = there.iter().map(|(name, length)| size(name, *length)).sum();
+    let after = before - old.map_or(0, |(_, length)| size(name, *length)) + size(name, value.len());
+    // An inode of release 0.3.0 can be above the limit. It can still change without growing.
+    if after > TOTAL_MAX.max(before) {
         return Err(MetaError::AttributesFull { inode });
     }
     store(txn, inode, name, value);
