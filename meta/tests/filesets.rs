@@ -9,6 +9,7 @@ mod planted;
 mod quotas;
 mod real;
 mod restores;
+mod returns;
 mod views;
 mod walks;
 

@@ -1,4 +1,5 @@
-//! Ends the recalls of write leases when the cluster has level 2 (protocol CL17).
+//! What a server does once the cluster has level 2: it ends the recalls of write leases
+//! (protocol CL17), and adds former data sets to their filesets (protocol VO5).
 
 use std::{sync::Arc, time::Duration};
 
@@ -50,7 +51,13 @@ impl Worker for LevelWatch {
             return Next::Wait(SILENCE_LIMIT);
         }
         self.namespace.leases.end_recalls();
-        Next::Done
+        match Box::pin(self.namespace.rejoin_former_data_sets()).await {
+            Ok(()) => Next::Done,
+            Err(error) => {
+                tracing::info!(%error, "cannot look for former data sets now, will retry");
+                Next::Wait(EVERY)
+            }
+        }
     }
 
     fn status(&self) -> String {

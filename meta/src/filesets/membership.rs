@@ -1,4 +1,4 @@
-//! Which filesets an inode is in (protocol VO1 to VO3, TS5).
+//! Which filesets an inode is in (protocol VO1 to VO3, VO5, TS5).
 
 use async_trait::async_trait;
 use common::env::Mistake;
@@ -146,7 +146,7 @@ pub(crate) async fn follow(
     directory: &Inode,
     from: Option<&Inode>,
 ) -> Result<(), MetaError> {
-    if is_left_out(txn, inode).await? && !inode.has_filesets() {
+    if is_left_out(txn, inode).await? && inode.filesets().is_empty() {
         return Ok(());
     }
     let (mut wanted, is_directory) = (
@@ -176,6 +176,38 @@ pub(crate) async fn follow(
         writers::enter(txn, ctx, inode).await?;
     }
     Ok(())
+}
+
+/// Gives a directory the filesets of its parent, if it lacks one and is not left out any more.
+/// Walks then add all that lies below it.
+///
+/// # Errors
+/// TooManyFilesets.
+pub(crate) async fn rejoin(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    id: InodeId,
+) -> Result<(), MetaError> {
+    let mode = ReadMode::Serializable;
+    let found = store::inode::load_unsaved(txn, id, mode).await?;
+    let Some(directory) = found.filter(|it| it.nlink > 0) else {
+        return Ok(());
+    };
+    let Some(parent) = directory.parent() else {
+        return Ok(());
+    };
+    let Some(parent) = store::inode::load_unsaved(txn, parent, mode).await? else {
+        return Ok(());
+    };
+    let above = fileset::load_all(txn, parent.filesets()).await?;
+    let lacks_one = above
+        .iter()
+        .any(|(id, it)| it.top.is_some() && !directory.filesets().contains(id));
+    if !lacks_one {
+        return Ok(());
+    }
+    let mut directory = store::inode::require(txn, id, mode).await?;
+    follow(txn, ctx, &mut directory, &parent, None).await
 }
 
 /// What has to happen before `moved` may get a name in the directory `to`. A trash has to cover all

@@ -8,7 +8,8 @@ use types::{
     dentry::Name,
     fileset::Trashed,
     id::ChainTableId,
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeFlags},
+    limit::LimitId,
 };
 
 use super::membership;
@@ -24,6 +25,7 @@ use crate::{
             slots,
             tasks::{self, Task},
             trash::{self, TrashEntry},
+            trash_tags,
             work::{self, Work},
         },
     },
@@ -32,6 +34,9 @@ use crate::{
 /// In a full cluster, only files of this size can go to the trash. Smaller ones would use up the
 /// reserve of the namespace before the trash frees anything (protocol HI7).
 const WORTH_RESERVE_BYTES: u64 = 1 << 20;
+
+/// A restore has at least this long before it makes a quota shorten its trash (protocol TS6).
+const RESTORE_TIME: Duration = Duration::from_secs(3600);
 
 /// How often the trash of a fileset is looked at while it has entries.
 pub(crate) fn trash_period(fileset: &Fileset) -> Duration {
@@ -95,6 +100,13 @@ pub(crate) async fn keep_name(
             is_temporary: how == Removed::Temporary,
         },
     };
+    // A quota counts only the last name, so the others need a bound of their own (protocol TS7).
+    if !is_last
+        && !entry.quotas.is_empty()
+        && !trash_tags::admit_further_name(inode, ctx.now_ns, fileset.trash_seconds)?
+    {
+        return Ok(());
+    }
     if ctx.is_short && entry.bytes < WORTH_RESERVE_BYTES {
         return Err(KvError::Full.into());
     }
@@ -125,6 +137,15 @@ pub(crate) fn note_change(txn: &mut dyn Transaction, ctx: &Context<'_>, entry: &
             Task::TrimTrash(*top),
             tasks::next(ctx.now_ns, Duration::from_secs(5)),
         );
+    }
+}
+
+/// Like `note_change`, for an entry that was restored. The look comes late, so that a quota that
+/// has just returned does not drop the entries that the restore has not reached yet.
+pub(crate) fn note_restore(txn: &mut dyn Transaction, ctx: &Context<'_>, entry: &TrashEntry) {
+    let due_ns = tasks::next(tasks::next(ctx.now_ns, RESTORE_TIME), RESTORE_TIME);
+    for top in &entry.quotas {
+        tasks::add(txn, Task::TrimTrash(*top), due_ns);
     }
 }
 
@@ -170,6 +191,10 @@ async fn forget_history(
         measure_again(txn, ctx, inode).await?;
     }
     let mut saved = Saved::of(txn, inode.clone()).await?;
+    if inode.flags.contains(InodeFlags::HAS_POLICIES) {
+        let limits = store::limit::load(txn, LimitId::quota(inode.id)).await?;
+        trash_tags::keep_quota(&mut saved.inode, limits)?;
+    }
     if !inode.has_layers() {
         // Without a reference, its chunks would count as orphans.
         references::restack(txn, &mut saved.inode, inode.stack(), ctx.now_ns).await?;

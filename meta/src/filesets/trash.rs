@@ -1,4 +1,4 @@
-//! Lists, restores and empties the trash of a directory (protocol TS3, HI2).
+//! Lists, restores and empties the trash of a directory (protocol TS3, TS6, HI2).
 
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
@@ -14,7 +14,7 @@ use types::{
     user::Identity,
 };
 
-use super::{removal, settings};
+use super::{limits::setting, removal, settings};
 use crate::{
     error::{Border, MetaError},
     filesets::naming::{self, Naming},
@@ -28,7 +28,7 @@ use crate::{
             past::Saved,
             references,
             trash::{self, TrashEntry},
-            work,
+            trash_tags, work,
         },
         garbage::Garbage,
         limit::LimitMember,
@@ -371,12 +371,16 @@ async fn restore(
     }
     let mut inode = store::inode::require(txn, id, ReadMode::Serializable).await?;
     inode.rare.edit().trashed_ns = None;
+    let quota = trash_tags::take_quota(&mut inode)?;
     entry.clear(txn);
-    removal::note_change(txn, ctx, entry);
+    removal::note_restore(txn, ctx, entry);
     work::note_unfilled(txn, &inode);
-    naming::give_name(txn, ctx, inode, directory, &entry.shown.name, Naming::Link)
-        .await
-        .map(drop)
+    let inode =
+        naming::give_name(txn, ctx, inode, directory, &entry.shown.name, Naming::Link).await?;
+    match quota {
+        Some(limits) => Box::pin(setting::resume_quota(txn, ctx, inode, limits)).await,
+        None => Ok(()),
+    }
 }
 
 /// Stores an inode of the trash as one that has no name.

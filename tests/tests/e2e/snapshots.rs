@@ -125,6 +125,34 @@ fn the_commands_of_the_page_work() {
 }
 
 #[test]
+fn a_directory_that_stays_after_its_data_set_has_snapshots_and_a_trash() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1", "--bucket"]);
+    let dataset = |words: &[&str]| {
+        let ended = cluster.command(&[&["admin", "dataset"][..], words].concat());
+        ended.expect_ok(words[0]);
+    };
+    shell(
+        cluster.dir(),
+        "mkdir -p bucket/images/sub mnt/lab
+        echo object > bucket/images/sub/object
+        penstock fileset set mnt/lab --trash 1d",
+    );
+    dataset(&["add", "s3://local/images", "/lab/set"]);
+    shell(&cluster.mount(), "echo mine > lab/set/sub/labels");
+    dataset(&["remove", "/lab/set"]);
+    shell(
+        &cluster.mount(),
+        "echo mine > lab/set/sub/later
+        penstock snapshot create lab s
+        cmp lab/set/sub/later lab/.snapshots/s/set/sub/later
+        rm lab/set/sub/labels
+        penstock trash restore lab/set/sub/labels
+        cmp lab/set/sub/labels lab/set/sub/later",
+    );
+    check(&cluster);
+}
+
+#[test]
 fn a_snapshot_is_one_moment_for_all_mounts() {
     run_script(&Cluster::up(&SMALL), "one_moment.py");
 }

@@ -32,7 +32,7 @@ impl fmt::Display for Release {
 }
 
 /// The numbers of the tags that this release knows, as in `docs/internals/format/extensions.md`.
-const KNOWN: &[u16] = &[1, 2];
+const KNOWN: &[u16] = &[1, 2, 7, 8];
 
 /// Names an extension whose value is a `T`.
 #[derive(Debug)]
@@ -176,6 +176,15 @@ impl Extensions {
         Ok(())
     }
 
+    /// Removes a tag, if the list has it.
+    pub fn remove<T>(&mut self, tag: &Tag<T>) {
+        if let Ok(index) = self.find(tag.number) {
+            let mut entries = self.entries().to_vec();
+            entries.remove(index);
+            self.0 = (!entries.is_empty()).then(|| Arc::new(entries));
+        }
+    }
+
     /// Checks that this release may use the record. `what` names it in the error, such as "file".
     ///
     /// # Errors
@@ -256,6 +265,10 @@ mod tests {
         assert_eq!(list.get(&NEWER), Ok(Some(7_u8)));
         assert_eq!(list.get::<u8>(&Tag::optional(3)), Ok(None));
         assert!(list.get::<bool>(&Tag::optional(300)).is_err());
+        list.remove(&NEWER);
+        assert_eq!(codec::encode_body(&list), [1, 1, 0, 0]);
+        list.remove(&MARK);
+        assert_eq!(list, Extensions::NONE);
     }
 
     #[test]

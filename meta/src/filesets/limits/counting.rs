@@ -172,7 +172,7 @@ pub(crate) fn follow_quota(
     } else {
         member.quotas.retain(|it| it.top != top);
     }
-    if inode.kind() == FileKind::Directory && (inode.data_set.is_none() || inode.is_replaceable()) {
+    if inode.kind() == FileKind::Directory {
         work::store(txn, FilesetId(top.0), Work::Quota, inode.id, b"");
     }
 }
@@ -305,6 +305,27 @@ pub(crate) async fn adopt(
     };
     store::inode::store(txn, inode);
     save(txn, inode, &LimitMember::default(), &new).await
+}
+
+/// Gives a directory that is about to leave its data set the quotas of the top, without a check.
+/// From then on, its own record decides what its entries count for.
+pub(crate) async fn leave_data_set(
+    txn: &mut dyn Transaction,
+    directory: &mut Inode,
+) -> Result<(), MetaError> {
+    let old = limit::member(txn, directory).await?;
+    let new = LimitMember {
+        quotas: limit::for_entries(txn, directory).await?.quotas,
+        data: limit::data_of(directory),
+        ..old.clone()
+    };
+    for top in new.quota_tops() {
+        // A count that is under way does not enter a directory that has its quota already.
+        if !old.has_quota(top) && completeness(txn, top).await? == Some(false) {
+            work::store(txn, FilesetId(top.0), Work::Quota, directory.id, b"");
+        }
+    }
+    save(txn, directory, &old, &new).await
 }
 
 /// Notes that a directory gets a name in a cache. Returns whether the cache has lately removed one

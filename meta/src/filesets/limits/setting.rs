@@ -135,6 +135,23 @@ pub(crate) async fn set(
     Ok(is_complete)
 }
 
+/// Gives a directory that has come back from the trash its quota again (protocol TS6). It is still
+/// empty, so nothing has to be counted.
+pub(crate) async fn resume_quota(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    mut top: Inode,
+    mut limits: Limits,
+) -> Result<(), MetaError> {
+    policies::begin(txn, ctx, &mut top, LimitKind::Quota.into()).await?;
+    limits.is_complete = true;
+    limit::store(txn, LimitId::quota(top.id), Some(&limits));
+    let old = limit::member(txn, &top).await?;
+    let mut new = old.clone();
+    counting::add_quota(&mut new, &top, top.id);
+    counting::save(txn, &mut top, &old, &new).await
+}
+
 async fn change(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -1,6 +1,6 @@
 //! prune_objects and prune_data_set remove files of a data set: those whose objects have vanished,
 //! or all of them. What users have created in its directories stays, and these directories become
-//! ordinary ones.
+//! ordinary ones, with the quotas and filesets of the directories above (protocol VO5).
 
 use async_trait::async_trait;
 use kv::{RangeOptions, ReadMode, Transaction};
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::MetaError,
-    filesets::naming::unlinking,
+    filesets::{limits::counting, membership, naming::unlinking},
     operation::{Context, Operation},
     ops::check_superuser,
     store::{
@@ -252,10 +252,16 @@ async fn end(
         return Ok(());
     }
     if !store::dentry::is_empty(txn, directory).await? {
+        let is_top = inode.data_set == Some(directory);
+        counting::leave_data_set(txn, &mut inode).await?;
         inode.data_set = None;
         inode.flags.set(InodeFlags::REPLACEABLE, false);
         inode.times.changed(ctx.now_ns);
         store::inode::store(txn, &inode);
+        if is_top {
+            // The top ends last, so the walk finds only ordinary directories below it.
+            Box::pin(membership::rejoin(txn, ctx, directory)).await?;
+        }
         return Ok(());
     }
     // A data set that was never listed completely has no name.

@@ -9,7 +9,7 @@ use crate::{
     store::table::{Empty, Table},
 };
 
-pub(super) const INNER: Table<((u64, u64), u64), Empty> = Table::new(*b"INNR");
+pub(super) const INNER: Table<Position, Empty> = Table::new(*b"INNR");
 
 /// Notes that a policy lies at or below `child`. Returns whether that is new.
 pub async fn add(
@@ -66,4 +66,27 @@ pub async fn all(
         .iter()
         .map(|((_, child), _)| InodeId(*child))
         .collect())
+}
+
+/// The key of a record: the directory, the policy and the subdirectory.
+pub type Position = ((u64, u64), u64);
+
+/// Reads up to `limit` records of the whole namespace that follow `last`. Returns the
+/// subdirectories that may lead to a policy, and the last record unless that is the end. Conflicts
+/// with nothing.
+pub async fn everywhere(
+    txn: &mut dyn Transaction,
+    policy: Policy,
+    last: Option<Position>,
+    limit: usize,
+) -> Result<(Vec<InodeId>, Option<Position>), MetaError> {
+    let page = INNER
+        .list(txn, INNER.after(last), limit, ReadMode::Snapshot)
+        .await?;
+    let keys = Vec::from_iter(page.into_iter().map(|(key, _)| key));
+    let found = keys.iter().filter(|((_, own), _)| *own == policy as u64);
+    Ok((
+        found.map(|(_, child)| InodeId(*child)).collect(),
+        keys.last().copied().filter(|_| keys.len() == limit),
+    ))
 }
