@@ -5,7 +5,7 @@ use types::{
     inode::{FileKind, InodeData, SpecialKind, signed},
     rpc::meta::{
         CreateRequest, Link, LinkRequest, MakeNode, MakeNodeRequest, Mkdir, MkdirRequest, Open,
-        OpenRequest, ReadDir, ReadDirRequest, Rmdir, SetTime, Symlink, SymlinkRequest,
+        OpenRequest, ReadDir, ReadDirRequest, RenameMode, Rmdir, SetTime, Symlink, SymlinkRequest,
     },
     status::StatusCode,
     user::Identity,
