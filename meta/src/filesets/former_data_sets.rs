@@ -29,7 +29,7 @@ impl Namespace {
                 });
                 match joined.await {
                     Err(error @ MetaError::TooManyFilesets { .. }) => {
-                        tracing::warn!(%error, "a former data set cannot join the filesets above it");
+                        tracing::warn!(%error, "a former data set cannot join its filesets");
                     }
                     other => other?,
                 }
