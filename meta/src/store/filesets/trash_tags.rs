@@ -8,10 +8,7 @@ use types::{
     limit::Limits,
 };
 
-use crate::{
-    error::MetaError,
-    store::{self, printable},
-};
+use crate::error::MetaError;
 
 /// The quota of a directory in the trash.
 const QUOTA: Tag<Limits> = Tag::optional(7);
@@ -30,7 +27,7 @@ const PATH_CHARACTERS_MAX: usize = 900;
 fn get<T: DeserializeOwned>(inode: &Inode, tag: &Tag<T>) -> Result<Option<T>, MetaError> {
     let found = inode.rare.extensions.get(tag);
     found.map_err(|source| MetaError::Corrupt {
-        key: printable(&store::inode::key(inode.id)),
+        key: format!("of inode {}", inode.id),
         source,
     })
 }
