@@ -20,7 +20,9 @@ use crate::{
 impl Adapter {
     pub(super) fn open(&self, header: Header, flags: i32, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
+        let kept = self.core.still_kept(header.thread, inode);
         let work = move |core: Arc<Core>| async move {
+            let _kept = kept;
             match core.open(&identity, inode, flags).await {
                 Ok((handle, flags)) => {
                     core.cache.opened_by(handle, header.thread);

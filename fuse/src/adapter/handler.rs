@@ -189,7 +189,9 @@ impl Adapter {
             return answer(&self.core, reply, found);
         }
         let identity = self.identity(header);
+        let kept = self.core.still_kept(header.thread, inode);
         let work = move |core: Arc<Core>| async move {
+            let _kept = kept;
             match core.stat(&identity, inode).await {
                 Ok(found) => answer(&core, reply, found),
                 Err(status) => reply.error(core.failed_use(header.thread, "getattr", &status)),
@@ -269,7 +271,9 @@ impl Adapter {
         }
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let name = name.to_vec();
+        let kept = self.core.still_kept(header.thread, inode);
         let work = move |core: Arc<Core>| async move {
+            let _kept = kept;
             match core.get_xattr(&identity, inode, &name).await {
                 Ok(value) => replies::xattr("getxattr", Ok(value), size, reply),
                 Err(status) => reply.error(core.failed_use(header.thread, "getxattr", &status)),

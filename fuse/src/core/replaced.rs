@@ -2,12 +2,21 @@
 //!
 //! The use fails with ESTALE then, and the kernel repeats the system call from the lookup on, but
 //! only once. If the name is replaced all the time, the program would get the error. So the files
-//! that the same thread looks up next count as open for a moment, which keeps them.
+//! that the same thread looks up next count as open until it has used them, which keeps them.
+//! No time limit counts a wait for a server, so this also holds if calls queue for a long time.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use client::Since;
-use common::{env::Instant, sync::Mutex};
+use common::{
+    env::{Env, Instant},
+    sync::Mutex,
+};
+use files::HeldOpen;
 use types::{
     dentry::Name,
     id::InodeId,
@@ -19,36 +28,66 @@ use types::{
 use super::Core;
 use crate::errno;
 
-/// How long the kernel may take from a failure to the lookup, and from the lookup to the use of the
-/// file.
-const REPEAT_LIMIT: Duration = Duration::from_secs(2);
+/// When a failure is forgotten. The repeated lookup can wait in the kernel behind all other calls in
+/// its directory, so this only bounds the memory for threads that have ended.
+const FAILURE_LIMIT: Duration = Duration::from_secs(3600);
+/// How long the kernel may take from one request of a system call to the next one.
+const PAUSE_LIMIT: Duration = Duration::from_secs(2);
+/// The most threads with failures. Further ones replace those whose failures are the oldest.
+const THREADS_MAX: usize = 16_384;
 /// How many files are kept after a failure. The kernel looks a name up twice if it leads to another
 /// inode than before, and a call can have two paths.
 const FILES_KEPT: u32 = 4;
 
-/// The threads whose system calls the kernel repeats: until when, and how many files are still kept
-/// for each. All threads in PID namespaces that this process does not see have the number 0.
+/// The system calls that the kernel repeats. All threads in PID namespaces that this process does
+/// not see have the number 0.
 #[derive(Debug, Default)]
-pub(crate) struct Repeating(Mutex<BTreeMap<u32, (Instant, u32)>>);
+pub(crate) struct Repeating {
+    /// For each thread: until when, and how many more files are kept.
+    failed: Mutex<BTreeMap<u32, (Instant, u32)>>,
+    kept: Mutex<BTreeMap<(u32, InodeId), Weak<HeldOpen>>>,
+}
+
+/// Keeps a file until the next request of the same system call can have arrived.
+#[derive(Debug)]
+pub(crate) struct KeptFile(Env, Arc<HeldOpen>);
+
+impl Drop for KeptFile {
+    fn drop(&mut self) {
+        // A mount that ends drops its requests outside of the runtime.
+        if tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        let (env, file) = (self.0.clone(), self.1.clone());
+        self.0.spawn_detached("repeated-call", async move {
+            env.sleep(PAUSE_LIMIT).await;
+            drop(file);
+        });
+    }
+}
 
 impl Repeating {
     fn add(&self, thread: u32, now: Instant) {
-        let mut threads = self.0.lock();
-        threads.retain(|_, (until, _)| *until > now);
+        let mut threads = self.failed.lock();
+        if threads.len() >= THREADS_MAX {
+            let mut ends = Vec::from_iter(threads.values().map(|(until, _)| *until));
+            let (_, middle, _) = ends.select_nth_unstable(THREADS_MAX / 2);
+            threads.retain(|_, (until, _)| until > middle);
+        }
         let (until, files) = threads.entry(thread).or_insert((now, 0));
-        (*until, *files) = (now + REPEAT_LIMIT, files.saturating_add(FILES_KEPT));
+        (*until, *files) = (now + FAILURE_LIMIT, files.saturating_add(FILES_KEPT));
     }
 
     /// Whether the next lookup of a thread may belong to a repeated system call.
     pub(crate) fn has(&self, thread: u32, now: Instant) -> bool {
-        let threads = self.0.lock();
-        let found = threads.get(&thread);
-        found.is_some_and(|(until, files)| *until > now && *files > 0)
+        let threads = self.failed.lock();
+        threads.get(&thread).is_some_and(|(until, _)| *until > now)
     }
 
-    fn kept(&self, thread: u32) {
-        if let Some((_, files)) = self.0.lock().get_mut(&thread) {
-            *files = files.saturating_sub(1);
+    fn count_kept(&self, thread: u32) {
+        let mut threads = self.failed.lock();
+        if let Some((until, files @ 2..)) = threads.remove(&thread) {
+            threads.insert(thread, (until, files - 1));
         }
     }
 }
@@ -60,6 +99,17 @@ impl Core {
             self.repeating.add(thread, self.env().now());
         }
         errno::of(operation, status)
+    }
+
+    /// Keeps a file during a request, if the thread has just looked it up in a repeated system call.
+    pub(crate) fn still_kept(&self, thread: u32, inode: InodeId) -> Option<KeptFile> {
+        let file = self
+            .repeating
+            .kept
+            .lock()
+            .get(&(thread, inode))?
+            .upgrade()?;
+        Some(KeptFile(self.env().clone(), file))
     }
 
     /// Does the same as `lookup`, and keeps a file for a moment.
@@ -79,12 +129,11 @@ impl Core {
                 Err(status) if status.code == StatusCode::Stale => continue,
                 confirmed => confirmed?,
             }
-            self.repeating.kept(thread);
-            let env = self.env().clone();
-            self.env().spawn_detached("repeated-call", async move {
-                env.sleep(REPEAT_LIMIT).await;
-                drop(kept);
-            });
+            self.repeating.count_kept(thread);
+            let kept = KeptFile(self.env().clone(), Arc::new(kept));
+            let mut all = self.repeating.kept.lock();
+            all.retain(|_, it| it.strong_count() > 0);
+            all.insert((thread, inode.id), Arc::downgrade(&kept.1));
             return Ok((inode, since));
         }
     }
@@ -99,18 +148,16 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
-    use common::env::Env;
-
     use super::*;
 
     #[test]
-    fn a_failure_keeps_a_few_files_of_its_thread_for_a_moment() {
+    fn a_failure_keeps_a_few_files_of_its_thread_also_after_a_long_wait() {
         let (repeating, now) = (Repeating::default(), Env::real().now());
         repeating.add(7, now);
-        assert!(!repeating.has(8, now) && !repeating.has(7, now + REPEAT_LIMIT));
+        assert!(!repeating.has(8, now) && !repeating.has(7, now + FAILURE_LIMIT));
         for _ in 0..FILES_KEPT {
-            assert!(repeating.has(7, now));
-            repeating.kept(7);
+            assert!(repeating.has(7, now + FAILURE_LIMIT / 2));
+            repeating.count_kept(7);
         }
         assert!(!repeating.has(7, now));
     }

@@ -81,6 +81,29 @@ for number in range(1, 301):
 done.set()
 ";
 
+/// 64 processes replace one name and read it, while the metadata server runs for only 5 of every
+/// 45 ms. So calls in the directory queue for seconds.
+const QUEUED: &str = r"
+import multiprocessing, os, signal, sys, time
+server, mounts, end = int(sys.argv[1]), sys.argv[2:], time.monotonic() + 30
+def work(number):
+    own, latest = (os.path.join(mounts[number % len(mounts)], name) for name in (str(number), 'latest'))
+    while time.monotonic() < end:
+        with open(own, 'w') as file:
+            file.write('data')
+        os.rename(own, latest)
+        with open(latest) as file:
+            assert file.read() == 'data'
+with multiprocessing.get_context('fork').Pool(64) as pool:
+    results = pool.map_async(work, range(64), 1)
+    while time.monotonic() < end:
+        os.kill(server, signal.SIGSTOP)
+        time.sleep(0.04)
+        os.kill(server, signal.SIGCONT)
+        time.sleep(0.005)
+    results.get(200)
+";
+
 fn python(script: &str, mounts: &[String]) {
     let mounts = mounts.iter().map(String::as_str);
     run::ok("python3", ["-c", script].into_iter().chain(mounts));
@@ -118,6 +141,17 @@ fn a_file_that_two_hosts_replace_can_be_opened_and_read_and_is_freed() {
     python(PUBLISHED, &mounts);
     wait_until_freed(&cluster);
     drop(second);
+}
+
+#[test]
+fn a_name_that_always_exists_can_be_opened_on_a_slow_server() {
+    let cluster = Cluster::up(&["--storage", "1", "--replicas", "1"]);
+    let others = ["second", "third", "fourth"].map(|name| SecondMount::named(&cluster, name));
+    let mut arguments = vec![cluster.pid("meta-1").to_string()];
+    arguments.push(cluster.mount().display().to_string());
+    arguments.extend(others.iter().map(|it| it.path().display().to_string()));
+    python(QUEUED, &arguments);
+    wait_until_freed(&cluster);
 }
 
 #[test]
