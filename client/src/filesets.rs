@@ -4,6 +4,7 @@
 //! Each request is about one directory and does a bounded amount of work. This module repeats them
 //! until a whole tree is done.
 
+mod checks;
 mod diff;
 mod restore;
 mod send;
@@ -37,6 +38,7 @@ use types::{
 };
 
 pub use self::{
+    checks::{CheckName, KernelChecks},
     restore::SnapshotRestored,
     send::{ChangeLists, Sending},
     snapshots::CloneOptions,
@@ -76,38 +78,6 @@ impl FilesetRequest {
             GetOwnLimits::METHOD,
         ];
         !reads.contains(&self.method)
-    }
-}
-
-/// What the kernel has checked before an ioctl, for which it checks nothing (protocol HI4).
-///
-/// The thread first makes ordinary system calls with a reserved name in the directory. If the
-/// kernel lets one reach the mount, the mount notes that and answers ECANCELED.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KernelChecks {
-    /// The random part of the name.
-    pub secret: u128,
-    /// mkdirat(2) has arrived. So the mount point is writable, and no sandbox forbids changes.
-    pub may_change: bool,
-    /// fgetxattr(2) in the namespace `trusted` has arrived, which needs `CAP_SYS_ADMIN` on the
-    /// host.
-    pub is_root: bool,
-}
-
-impl KernelChecks {
-    const PREFIX: &str = "trusted.penstock-check-";
-
-    /// The name for both calls.
-    pub fn name(&self) -> String {
-        format!("{}{:032x}", Self::PREFIX, self.secret)
-    }
-
-    /// The secret in such a name.
-    pub fn secret_in(name: &[u8]) -> Option<u128> {
-        let digits = name
-            .strip_prefix(Self::PREFIX.as_bytes())
-            .filter(|it| it.len() == 32)?;
-        u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
     }
 }
 

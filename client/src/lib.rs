@@ -28,8 +28,8 @@ pub use crate::{
     client::{Client, ClientOptions, user_of_process},
     data_sets::{Arrived, Loaded, RefreshMode},
     filesets::{
-        ChangeLists, CloneOptions, FilesetRequest, FilesetTransport, Filesets, KernelChecks,
-        Sending, SnapshotRestored, TrashOptions, TrashRun,
+        ChangeLists, CheckName, CloneOptions, FilesetRequest, FilesetTransport, Filesets,
+        KernelChecks, Sending, SnapshotRestored, TrashOptions, TrashRun,
     },
     granted::Granted,
     leases::{Listener, MaySend, MetaLeases, Reply, Since},

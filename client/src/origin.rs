@@ -31,7 +31,7 @@ use crate::{
 
 /// The requests whose repetition under another id would change something or fail. At most one
 /// request of each method is under way in an operation.
-pub(crate) const CHANGES: [u16; 13] = [
+pub(crate) const CHANGES: [u16; 24] = [
     meta::SetAttr::METHOD,
     meta::Create::METHOD,
     meta::Mkdir::METHOD,
@@ -45,6 +45,17 @@ pub(crate) const CHANGES: [u16; 13] = [
     meta::MakeNode::METHOD,
     meta::SetLock::METHOD,
     meta::SetLayout::METHOD,
+    meta::SetFileset::METHOD,
+    meta::RemoveFileset::METHOD,
+    meta::SetConversion::METHOD,
+    meta::CreateSnapshot::METHOD,
+    meta::RemoveSnapshot::METHOD,
+    meta::RestoreSnapshot::METHOD,
+    meta::BeginClone::METHOD,
+    meta::ContinueClone::METHOD,
+    meta::RestoreTrash::METHOD,
+    meta::EmptyTrash::METHOD,
+    meta::RecordTransfer::METHOD,
 ];
 
 /// A request that was sent for an operation.
@@ -259,6 +270,11 @@ impl Origin {
     /// The number of the operation.
     pub fn number(&self) -> u64 {
         self.number
+    }
+
+    /// Whether it has sent a change of metadata, also in the previous process.
+    pub fn has_sent(&self) -> bool {
+        !self.sent.lock().is_empty()
     }
 
     /// What it has appended to a file.

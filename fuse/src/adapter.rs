@@ -44,7 +44,7 @@ use types::{
     user::{Groups, Identity},
 };
 
-use self::{deferred::DeferredErrors, filesets::PassedChecks};
+use self::{deferred::DeferredErrors, filesets::checks::PassedChecks};
 use crate::{
     attr,
     core::{Core, Descriptor},
@@ -162,6 +162,8 @@ pub(crate) struct Adapter {
     runtime: Handle,
     groups: GroupCache,
     checks: PassedChecks,
+    /// `major:minor` of the file system, as mount tables show it.
+    device: Option<String>,
     small_reads: small_reads::SmallReads,
     deferred: Arc<DeferredErrors>,
 
@@ -172,14 +174,19 @@ pub(crate) struct Adapter {
 
 impl Adapter {
     /// Must be called on the runtime that runs the operations.
-    pub(crate) fn new(core: Arc<Core>, options: &MountOptions) -> Arc<Self> {
+    pub(crate) fn new(
+        core: Arc<Core>,
+        options: &MountOptions,
+        device: Option<String>,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|own| Self {
             own: own.clone(),
             deferred: Arc::new(DeferredErrors::new(core.env())),
+            checks: PassedChecks::new(core.env()),
+            device,
             core,
             runtime: Handle::current(),
             groups: GroupCache::default(),
-            checks: PassedChecks::default(),
             small_reads: small_reads::SmallReads::new(options.requests_max),
 
             departures: Arc::default(),

@@ -50,7 +50,7 @@ use crate::{
     top::Top,
 };
 
-pub(crate) use self::failed_lookups::FailedLookup;
+pub(crate) use self::{failed_lookups::FailedLookup, virtual_files::CHECKED_NODES};
 
 /// The default for large hosts. Each thread has a connection to each storage node.
 const RING_THREADS_MAX: usize = 8;

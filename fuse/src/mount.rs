@@ -191,7 +191,7 @@ impl Mount {
                 Attached::new(&env, &client.handover, point, &options, grant.as_deref()).await?;
             let checker = options.checker(grant.as_deref());
             let core = Arc::new(Core::new(client, &attached.point, &options, checker));
-            let adapter = Adapter::new(core.clone(), &options);
+            let adapter = Adapter::new(core.clone(), &options, attached.device.clone());
             connect(&core, &attached.session, &options);
             let ended = attached.or_unmount(serve(&env, &attached.session, &adapter))?;
             let Attached {
@@ -232,7 +232,7 @@ impl Mount {
             }
             // As the kernel was told, also if the grant has changed since.
             let core = Arc::new(Core::new(client, point, &options, checker(capabilities)));
-            let adapter = Adapter::new(core.clone(), &options);
+            let adapter = Adapter::new(core.clone(), &options, device.clone());
 
             let asked = session.clone();
             let unanswered = env.blocking(move || asked.unanswered()).await;

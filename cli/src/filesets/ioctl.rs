@@ -2,7 +2,7 @@
 
 use std::{os::fd::OwnedFd, path::Path};
 
-use client::{FilesetRequest, FilesetTransport, KernelChecks};
+use client::{CheckName, FilesetRequest, FilesetTransport, KernelChecks};
 use common::env::Env;
 use futures::future::BoxFuture;
 use rustix::{
@@ -66,6 +66,21 @@ fn ask(path: &Path, request: &FilesetRequest, secret: u128) -> Result<Vec<u8>, S
             }
             error => failed(error),
         })?;
+        if !checks.is_root {
+            pass_sandbox(&opened, request, secret).map_err(|error| match error {
+                Errno::ACCESS | Errno::PERM => {
+                    let rights = if request.is_change() {
+                        "create, write and remove"
+                    } else {
+                        "read"
+                    };
+                    let path = path.display();
+                    let message = format!("this needs the permission to {rights} files in {path}");
+                    Status::new(StatusCode::AccessDenied, message)
+                }
+                error => failed(error),
+            })?;
+        }
         match send(&opened, &codec::encode_body(&(checks, request))) {
             Err(Errno::AGAIN) => {}
             answer => return answer.map_err(failed)?,
@@ -98,7 +113,7 @@ fn pass_checks(
         may_change: request.is_change(),
         is_root: false,
     };
-    let name = checks.name();
+    let name = CheckName::Missing.with(secret);
     if checks.may_change {
         match rustix::fs::mkdirat(opened, &name, Mode::empty()) {
             Err(Errno::CANCELED) => {}
@@ -112,6 +127,32 @@ fn pass_checks(
     }
     checks.is_root = rustix::fs::fgetxattr(opened, &name, &mut [0_u8; 0]) == Err(Errno::CANCELED);
     Ok(checks)
+}
+
+/// Shows the mount that no sandbox forbids this thread to do with files what the request does.
+fn pass_sandbox(opened: &OwnedFd, request: &FilesetRequest, secret: u128) -> Result<(), Errno> {
+    let [missing, file, directory] =
+        [CheckName::Missing, CheckName::File, CheckName::Directory].map(|it| it.with(secret));
+    let access = match request.method {
+        FilesetRequest::NAME_SOURCE => OFlags::RDONLY,
+        _ if request.is_change() => OFlags::RDWR,
+        _ => return Ok(()),
+    };
+    let arrived = |result: Result<(), Errno>| match result {
+        Err(Errno::CANCELED) => Ok(()),
+        other => other.and(Err(Errno::NOTTY)),
+    };
+    match rustix::fs::openat(opened, &file, access | OFlags::CLOEXEC, Mode::empty()) {
+        // The source of a clone is a file, or the mount is of 0.3.0.
+        Err(Errno::NOTDIR | Errno::NOENT) => return Ok(()),
+        result => arrived(result.map(drop))?,
+    }
+    if request.is_change() {
+        arrived(rustix::fs::renameat(opened, &file, opened, &missing))?;
+        arrived(rustix::fs::unlinkat(opened, &directory, AtFlags::REMOVEDIR))?;
+        arrived(rustix::fs::symlinkat(&file, opened, &missing))?;
+    }
+    Ok(())
 }
 
 fn send(opened: &OwnedFd, encoded: &[u8]) -> Result<Result<Vec<u8>, Status>, Errno> {

@@ -5,7 +5,7 @@ pub(crate) mod layers;
 pub(crate) mod requests;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeSet,
     ops::Range,
     pin::{Pin, pin},
     sync::{Arc, OnceLock, atomic::AtomicU32},
@@ -43,6 +43,7 @@ use crate::{
     page_cache::PageCache,
     tables::{
         background::{Background, Resuming},
+        clone_sources::CloneSources,
         data_sets::Uses,
         handles::{Access, FileHandle, FileRecord, HandleId, Handles, WriterState},
         open_file::{HeldSession, OpenFile, OpenFiles, SessionRecord},
@@ -80,9 +81,7 @@ pub(crate) struct Context {
     /// See `FileSystem::set_time_limit`.
     pub(crate) time_limit: OnceLock<Duration>,
     pub(crate) read_ahead: ReadAhead,
-    /// The directories that programs have named as the sources of clones lately, each with a
-    /// secret.
-    pub(crate) clone_sources: Mutex<VecDeque<(u128, InodeId)>>,
+    pub(crate) clone_sources: CloneSources,
     /// What programs have read of data sets.
     pub(crate) uses: Arc<Uses>,
     /// Triggered when `disconnect` has closed all files. If `connect` has made the client, this
@@ -113,7 +112,7 @@ impl Context {
         let uses = Arc::new(Uses::new(&client.env));
         Arc::new(Self {
             read_ahead: ReadAhead::new(&client, &uses),
-            clone_sources: Mutex::default(),
+            clone_sources: CloneSources::new(&client.handover),
             uses,
             page_cache,
             files: OpenFiles::new(&cache, &client.handover),

@@ -3,6 +3,7 @@
 
 pub(crate) mod background;
 pub(crate) mod budget;
+pub(crate) mod clone_sources;
 pub(crate) mod data_sets;
 pub(crate) mod dir_stream;
 pub(crate) mod handles;

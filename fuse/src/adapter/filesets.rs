@@ -1,68 +1,40 @@
 //! The ioctl for snapshots, clones and the trash. It must allow nothing that the program could not
-//! do with ordinary system calls, so the kernel checks such calls first (`KernelChecks`,
-//! protocol HI4).
+//! do with ordinary system calls. So the kernel checks such calls in the directory first (`checks`),
+//! and the mount table of the program says what is closed to it further down (`barriers`).
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-};
+mod barriers;
+pub(super) mod checks;
+
+use std::sync::Arc;
 
 use client::{FilesetRequest, KernelChecks};
-use common::sync::Mutex;
 use files::{HandleId, Needs};
 use fuse_session::{Header, Reply, abi};
-use types::{codec, status::StatusCode, user::Groups};
+use types::{
+    codec,
+    status::{Status, StatusCode},
+    user::Groups,
+};
 
+use self::{
+    barriers::{Mounts, Use},
+    checks::Call,
+};
 use super::Adapter;
 use crate::core::Core;
 
-/// So many checks are kept for each user. A program uses its check at once.
-const CHECKS_MAX: usize = 256;
-/// The most users with checks.
-const USERS_MAX: usize = 1024;
-
-/// The thread and the inode of a check.
-type Subject = (u32, u64);
-
-/// The checks that no ioctl has used yet, by user.
-#[derive(Debug, Default)]
-pub(super) struct PassedChecks(Mutex<BTreeMap<u32, VecDeque<(Subject, KernelChecks)>>>);
-
-impl PassedChecks {
-    /// Returns whether a request has the name of a check. Then `pass` notes what it has shown.
-    pub(super) fn note(&self, header: Header, name: &[u8], pass: fn(&mut KernelChecks)) -> bool {
-        let Some(secret) = KernelChecks::secret_in(name) else {
-            return false;
-        };
-        let mut checks = self.take(header, secret);
-        pass(&mut checks);
-        let mut users = self.0.lock();
-        if users.len() >= USERS_MAX {
-            users.pop_last();
-        }
-        let own = users.entry(header.uid).or_default();
-        own.truncate(CHECKS_MAX - 1);
-        own.push_front(((header.thread, header.inode), checks));
-        true
-    }
-
-    fn take(&self, header: Header, secret: u128) -> KernelChecks {
-        let (mut users, subject) = (self.0.lock(), (header.thread, header.inode));
-        let mut own = users.remove(&header.uid).unwrap_or_default();
-        let position = own
-            .iter()
-            .position(|(of, it)| *of == subject && it.secret == secret);
-        let found = position.and_then(|position| own.remove(position));
-        if !own.is_empty() {
-            users.insert(header.uid, own);
-        }
-        found.map_or(
-            KernelChecks {
-                secret,
-                ..KernelChecks::default()
-            },
-            |(_, it)| it,
-        )
+/// The calls that a sandbox must allow for a request, besides those that the program claims.
+fn needed_calls(request: &FilesetRequest, is_directory: bool) -> &'static [Call] {
+    match request.method {
+        FilesetRequest::NAME_SOURCE if is_directory => &[Call::ReadFile],
+        _ if request.is_change() => &[
+            Call::ReadFile,
+            Call::WriteFile,
+            Call::RenameFile,
+            Call::RemoveDirectory,
+            Call::MakeSymlink,
+        ],
+        _ => &[],
     }
 }
 
@@ -82,14 +54,27 @@ impl Adapter {
         if !self.core.has_history {
             return reply.error(libc::EOPNOTSUPP);
         }
-        // An honest program gets here if this process has just taken the mount over.
-        if self.checks.take(header, checks.secret) != checks {
-            return reply.error(libc::EAGAIN);
-        }
+        let is_directory = arguments.flags & abi::FUSE_IOCTL_DIR != 0;
+        let passed = self.checks.take(header, checks.secret);
+        let needed = needed_calls(&request, is_directory);
+        let has_passed = passed.claims() == checks
+            && (checks.is_root || needed.iter().all(|call| passed.has(*call)));
+        // The previous process has sent the change only after all checks. It may have taken effect,
+        // so the program must get its result, and not send it again (protocol HD3).
+        let origin = self.core.files.origin(header.number);
+        let is_begun = origin.as_ref().is_some_and(|it| it.has_sent());
         let access = self.core.files.access_of(HandleId(arguments.fh));
         if request.is_change() && !checks.may_change || access.is_some_and(|it| !it.reads()) {
             return reply.error(libc::EPERM);
         }
+        // An honest program gets here if this process has just taken the mount over.
+        if !has_passed && !is_begun {
+            return reply.error(libc::EAGAIN);
+        }
+        let mut uses = Use::of(&request, is_directory);
+        // Root could remove the mounts, and is only kept from changes by mistake.
+        uses.retain(|it| !is_begun && (!checks.is_root || matches!(it, Use::Change(_))));
+        let device = self.device.clone();
         let (mut identity, inode, size) = (
             self.identity(header),
             self.inode(header.inode),
@@ -104,7 +89,20 @@ impl Adapter {
             Groups::Known(groups)
         };
         let work = move |core: Arc<Core>| async move {
-            let mut answer = core.files.fileset_request(&identity, inode, request).await;
+            let checked = async {
+                if !uses.is_empty() {
+                    let mounts = Mounts::of_thread(&core, header.thread, device.as_deref()).await;
+                    if !checks.is_root {
+                        mounts.check_shown(&core, inode).await?;
+                    }
+                    mounts.check_uses(&core, inode, &uses).await?;
+                }
+                Ok::<(), Status>(())
+            };
+            let mut answer = match checked.await {
+                Ok(()) => core.files.fileset_request(&identity, inode, request).await,
+                refused => refused.map(|()| Vec::new()),
+            };
             if let Err(status) = &mut answer
                 && is_unprivileged
                 && matches!(
@@ -120,6 +118,6 @@ impl Adapter {
                 _ => reply.error(libc::EOVERFLOW),
             }
         };
-        self.run(header, Needs::Metadata, "ioctl", work);
+        self.run_for(origin, header, Needs::Metadata, "ioctl", work);
     }
 }

@@ -16,6 +16,9 @@ use crate::{
 
 impl Handler for Adapter {
     fn request(&self, request: Request<'_>, message: &[u8], reply: Reply) {
+        let Some(reply) = self.checks.answer(&request, reply) else {
+            return;
+        };
         let inode = self.inode(request.header.inode);
         let is_end = matches!(
             request.operation,
@@ -266,9 +269,6 @@ impl Adapter {
     }
 
     fn getxattr(&self, header: Header, name: &[u8], size: u32, reply: Reply) {
-        if self.checks.note(header, name, |it| it.is_root = true) {
-            return reply.error(libc::ECANCELED);
-        }
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let name = name.to_vec();
         let kept = self.core.still_kept(header.thread, inode);

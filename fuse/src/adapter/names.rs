@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use client::KernelChecks;
 use files::{HandleId, ListContent, Needs, NewMode};
 use fuse_session::{Entry, Header, Reply, abi};
 use rustix::io::Errno;
@@ -22,9 +21,6 @@ fn new_mode(mode: u32, umask: u32) -> NewMode {
 
 impl Adapter {
     pub(super) fn lookup(&self, header: Header, name: &[u8], reply: Reply) {
-        if KernelChecks::secret_in(name).is_some() {
-            return reply.error(libc::ENOENT);
-        }
         let parent = self.inode(header.inode);
         let earlier = self.deferred.take(header, parent);
         let (thread, caller) = (header.thread, self.caller(header));
@@ -129,9 +125,6 @@ impl Adapter {
     }
 
     pub(super) fn mkdir(&self, header: Header, name: &[u8], mode: u32, umask: u32, reply: Reply) {
-        if self.checks.note(header, name, |it| it.may_change = true) {
-            return reply.error(libc::ECANCELED);
-        }
         let (identity, parent, name) = self.named(header, name);
         let (entry, mode) = (name.clone(), new_mode(mode, umask));
         let work = move |core: Arc<Core>| async move {

@@ -8,6 +8,8 @@
 //! 3fs-virt/iovs/<id>   links to shared memory (`ring_server::Links`); the directory looks empty, as the ids are secrets
 //! ```
 
+use std::ops::Range;
+
 use files::{DirEntry, Listing};
 use ring_server::{Link, Program, RingServer};
 use types::{
@@ -33,6 +35,8 @@ const FIRST: u64 = 1 << 63;
 const DIRECTORY: u64 = FIRST;
 const LINKS: u64 = FIRST + TOPS;
 const TOPS: u64 = 1 << 56;
+/// The numbers of the files and directories with which commands show their rights.
+pub(crate) const CHECKED_NODES: Range<u64> = FIRST + 2 * TOPS..FIRST + 3 * TOPS;
 const SOCKET: InodeId = InodeId((u64::MAX << 48) + 1);
 const FIRST_LINK: u64 = SOCKET.0 + 2;
 

@@ -10,6 +10,12 @@ use std::{
 /// The fields of a line in /proc/self/mountinfo that are used here.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MountEntry {
+    /// Its number in the table.
+    pub id: u64,
+    /// The number of the mount on which it lies.
+    pub parent: u64,
+    /// Whether this mount point refuses changes.
+    pub is_read_only: bool,
     /// The number of its device, as `major:minor`.
     pub device: String,
     /// Where it is mounted.
@@ -77,10 +83,17 @@ pub fn is_bound_elsewhere(point: &Path) -> io::Result<bool> {
 
 /// The whole mount table.
 pub fn all() -> io::Result<Vec<MountEntry>> {
+    read("/proc/self/mountinfo")
+}
+
+/// The mount table of a thread, which can be in another mount namespace.
+pub fn of_thread(thread: u32) -> io::Result<Vec<MountEntry>> {
+    read(&format!("/proc/{thread}/mountinfo"))
+}
+
+fn read(path: &str) -> io::Result<Vec<MountEntry>> {
     // Any user can mount at a path that is not UTF-8.
-    Ok(parse(&String::from_utf8_lossy(&std::fs::read(
-        "/proc/self/mountinfo",
-    )?)))
+    Ok(parse(&String::from_utf8_lossy(&std::fs::read(path)?)))
 }
 
 /// Makes `path` absolute. Resolves symbolic links only in its parent, because the system returns
@@ -96,7 +109,8 @@ pub fn absolute(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-fn parse(text: &str) -> Vec<MountEntry> {
+/// The mounts in the text of such a table.
+pub fn parse(text: &str) -> Vec<MountEntry> {
     text.lines().filter_map(parse_line).collect()
 }
 
@@ -105,9 +119,12 @@ fn parse_line(line: &str) -> Option<MountEntry> {
     let (before, after) = line.split_once(" - ")?;
     let (mut before, mut after) = (before.split(' '), after.split(' '));
     Some(MountEntry {
-        device: before.nth(2)?.to_owned(),
+        id: before.next()?.parse().ok()?,
+        parent: before.next()?.parse().ok()?,
+        device: before.next()?.to_owned(),
         root: PathBuf::from(unescape(before.next()?)),
         point: PathBuf::from(unescape(before.next()?)),
+        is_read_only: before.next()?.split(',').any(|option| option == "ro"),
         kind: after.next()?.to_owned(),
         source: unescape(after.next()?),
         user: after.next().and_then(|options| {

@@ -83,6 +83,8 @@ pub enum Kind {
     RingIo = 18,
     /// Memory that a program has registered with a link.
     RingLink = 19,
+    /// A file or directory that a program has named as the source of a clone.
+    CloneSource = 25,
 }
 
 /// Numbers that the next process continues.

@@ -23,8 +23,6 @@ use types::{
 
 use crate::{FileSystem, ops::paths::LastName, tables::under_way::Work};
 
-/// So many secrets are kept. A program uses one at once.
-const SOURCES_MAX: usize = 4096;
 /// A close can wait for a chain that is away, and belong to any other directory.
 const CLOSES_PATIENCE: Duration = Duration::from_secs(3);
 
@@ -97,19 +95,15 @@ impl FileSystem {
     }
 
     fn name_source(&self, directory: InodeId) -> u128 {
-        let (secret, mut sources) = (self.env().random_u128(), self.ctx.clone_sources.lock());
-        sources.truncate(SOURCES_MAX - 1);
-        sources.push_front((secret, directory));
+        let secret = self.env().random_u128();
+        self.ctx.clone_sources.add(secret, directory);
         secret
     }
 
     fn source_of(&self, secret: u128) -> Result<InodeId, Status> {
-        let sources = self.ctx.clone_sources.lock();
-        let found = sources.iter().find(|(known, _)| *known == secret);
         let message = "the source and the clone must be in the same mount";
-        found
-            .map(|(_, source)| *source)
-            .ok_or_else(|| Status::new(StatusCode::OtherTree, message))
+        let found = self.ctx.clone_sources.get(secret);
+        found.ok_or_else(|| Status::new(StatusCode::OtherTree, message))
     }
 
     /// Snapshots, clones and the trash, for a user. Paths begin at the root of the file system.
