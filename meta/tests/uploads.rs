@@ -1,4 +1,4 @@
-//! Uploads, and data sets that are uploaded too (protocol DS14 and DS22 to DS27).
+//! Uploads, and data sets that are uploaded too (protocol DS14, DS22 to DS27, and DS30).
 
 use types::{
     data_set::{DataSet, LeftOut},
@@ -6,9 +6,10 @@ use types::{
     inode::Inode,
     limit::Limits,
     rpc::meta::{
-        AddDataSet, BindUpload, BindUploadRequest, DataSetChange, GetWriters, InodeRequest,
-        ListRemoved, ListUploaded, ListUploadedRequest, ListUploads, NoteUpload, NoteUploadRequest,
-        PruneObjects, PruneRequest, RemoveTree, RenameMode, Rmdir, SetCache, SetLimitsRequest,
+        AddDataSet, BindUpload, BindUploadRequest, CheckUpload, CheckUploadRequest, DataSetChange,
+        GetWriters, InodeRequest, ListRemoved, ListUploaded, ListUploadedRequest, ListUploads,
+        NoteUpload, NoteUploadRequest, PruneObjects, PruneRequest, RemoveTree, RenameMode, Rmdir,
+        SetCache, SetLimitsRequest, SetUnfinished, SetUnfinishedRequest,
     },
     status::StatusCode,
     upload::{FileVersion, UploadedFile},
@@ -283,4 +284,69 @@ async fn what_was_uploaded_is_known_until_the_directory_is_gone() {
     assert_eq!(world.run::<ListUploaded>(list("")).await.unwrap().files, []);
     assert_eq!(world.run::<NoteUpload>(note).await, Err(StatusCode::Stale));
     check(&*world.kv).await;
+}
+
+#[tokio::test]
+async fn a_file_is_unfinished_from_the_death_of_a_writer_to_the_next_open() {
+    let world = World::new().await;
+    let inode = world.file(ROOT, "a").await.id;
+    let is_unfinished = async || world.get(inode).await.unwrap().is_unfinished();
+    let (lost, _) = world.open(inode).await.unwrap();
+    let (other, _) = world.open(inode).await.unwrap();
+    world.lose(inode, lost).await;
+    world.close(inode, other, None).await.unwrap();
+    assert!(is_unfinished().await, "the other writer cannot finish it");
+    let (session, _) = world.open(inode).await.unwrap();
+    assert!(!is_unfinished().await);
+    // A session that has ended changes nothing.
+    for (session, value, expected) in [
+        (lost, true, false),
+        (session, true, true),
+        (session, false, false),
+        (session, true, true),
+    ] {
+        let request = SetUnfinishedRequest {
+            inode,
+            session,
+            is_unfinished: value,
+        };
+        world.run::<SetUnfinished>(request).await.unwrap();
+        assert_eq!(is_unfinished().await, expected);
+    }
+    world.close(inode, session, None).await.unwrap();
+    assert!(is_unfinished().await);
+    check(&*world.kv).await;
+}
+
+#[tokio::test]
+async fn waiting_for_a_file_fails_only_while_it_is_unfinished() {
+    let world = World::new().await;
+    let directory = world.mkdir(ROOT, "out").await;
+    let bind = BindUploadRequest {
+        directory,
+        path: "/out".to_owned(),
+        target: Some("s3://lake/out/".to_owned()),
+    };
+    world.run::<BindUpload>(bind).await.unwrap();
+    let file = world.file(directory, "a").await;
+    let (session, _) = world.open(file.id).await.unwrap();
+    world.lose(file.id, session).await;
+    let named = ("a".to_owned(), "it is unfinished".to_owned());
+    let mut upload = world.run::<ListUploads>(()).await.unwrap().remove(0);
+    upload.in_use.push(named.clone());
+    let note = NoteUploadRequest {
+        directory,
+        upload: Some(upload),
+        files: Vec::new(),
+        removed: Vec::new(),
+    };
+    world.run::<NoteUpload>(note).await.unwrap();
+    let problem = async || {
+        let files = vec![("a".to_owned(), FileVersion::of(&file).unwrap())];
+        let checked = world.run::<CheckUpload>(CheckUploadRequest { directory, files });
+        checked.await.unwrap().unwrap().problem
+    };
+    assert_eq!(problem().await, Some(named));
+    world.open(file.id).await.unwrap();
+    assert_eq!(problem().await, None);
 }

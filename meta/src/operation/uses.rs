@@ -86,6 +86,7 @@ uses! {
     Run(it): false, [it.inode => Use::Read];
     // A session can always end. The operation ignores a report that the grant does not allow.
     Close(it): true, [it.inode => Use::Look];
+    SetUnfinished(it): true, [it.inode => Use::Write];
     Sync(it): true, [it.inode => when(it.length.is_some(), Use::Write)];
     Mkdir(it): false, [it.parent => Use::Change];
     Symlink(it): false, [it.parent => Use::Change];

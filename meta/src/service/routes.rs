@@ -17,7 +17,8 @@ use types::{
         ReadBackup, ReadDir, Reclaim, RecordTransfer, RemoveFileset, RemoveInnerTree,
         RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreSnapshot,
         RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset, SetLayout,
-        SetQuota, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink, Unreserve,
+        SetQuota, SetUnfinished, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink,
+        Unreserve,
     },
     status::Status,
 };
@@ -93,6 +94,7 @@ fn file_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .operation::<NoteUpload>()
         .operation::<ListUploaded>()
         .operation::<GetWriters>()
+        .operation::<SetUnfinished>()
         .on::<StatFs, _>(async |namespace, (), incoming| {
             let (caller, deadline) = (&incoming.caller, incoming.deadline);
             let result = namespace.stat_fs(caller, deadline).await;

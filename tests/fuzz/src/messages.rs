@@ -57,7 +57,7 @@ messages! {
     meta::Mkdir, meta::Symlink, meta::Link, meta::Unlink, meta::Rmdir, meta::Rename, meta::ReadDir,
     meta::StatFs, meta::GetXattr, meta::ListXattrs, meta::SetXattr, meta::RemoveXattr, meta::MakeNode,
     meta::SetLock, meta::GetLock, meta::AwaitLock, meta::Run, meta::Follow, meta::Tell, meta::Done, meta::Recall, meta::Ask, meta::Admit,
-    meta::GiveBack, meta::Reclaim, meta::Batch, meta::LookupAll,
+    meta::GiveBack, meta::Reclaim, meta::Batch, meta::LookupAll, meta::SetUnfinished,
     meta::GetCapability, manager::AddPrincipal, manager::SetGrant,
     meta::AddDataSet, meta::ListDataSets, meta::ImportObjects, meta::ChangeDataSet, meta::PruneDataSet,
     meta::CountUse, meta::ListObjects, meta::BindUpload, meta::ListUploads,

@@ -253,6 +253,9 @@ impl InodeFlags {
     pub const IN_SNAPSHOT: Self = Self(256);
     /// The directory, or one below it, has a policy or has had one (protocol HI1).
     pub const HAS_POLICIES: Self = Self(512);
+    /// A writer has died while it had the file open, so the file is not uploaded. The next open for
+    /// writing clears this (protocol DS30).
+    pub const UNFINISHED: Self = Self(1024);
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {
@@ -509,6 +512,11 @@ impl Inode {
     /// See `InodeFlags::REPLACEABLE`.
     pub fn is_replaceable(&self) -> bool {
         self.flags.contains(InodeFlags::REPLACEABLE)
+    }
+
+    /// See `InodeFlags::UNFINISHED`.
+    pub fn is_unfinished(&self) -> bool {
+        self.flags.contains(InodeFlags::UNFINISHED)
     }
 
     /// Whether the inode counts for a quota or a cache directory.

@@ -213,6 +213,14 @@ impl Operation for CheckUpload {
             if !has_arrived && problem.is_none() {
                 problem = upload.problems.iter().find(|(it, _)| it == shortened(key));
             }
+            // The note of the mover can be older than the open that has cleared the flag.
+            if !has_arrived
+                && problem.is_none()
+                && let Some(note) = upload.in_use.iter().find(|(it, _)| it == shortened(key))
+            {
+                let file = store::inode::load(txn, version.inode, ReadMode::Snapshot).await?;
+                problem = file.is_some_and(|it| it.is_unfinished()).then_some(note);
+            }
         }
         // The user may have no right to see the names of other files.
         let others = "other files cannot be uploaded, and newer ones may wait for them; `penstock admin dataset list --uploads` names them";

@@ -164,6 +164,9 @@ pub async fn end(
         _ => ending,
     };
     let usable = apply(ctx, &mut inode, ending, known)?;
+    if writes && matches!(ending, Ending::Lost) {
+        inode.flags.set(InodeFlags::UNFINISHED, true);
+    }
     let mut uncertain = false;
     if known {
         if matches!(ending, Ending::Report(_)) {

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::{InodeId, SessionId},
-    inode::{FileKind, Inode},
+    inode::{FileKind, Inode, InodeFlags},
     lease::Fact,
     rpc::meta::{Open, OpenRequest, Reclaim, ReclaimRequest, Run, RunRequest},
     session::FileSession,
@@ -58,7 +58,7 @@ impl Operation for Open {
             Some(_) => ReadMode::Serializable,
             None => ReadMode::Snapshot,
         };
-        let inode = store::inode::require(txn, request.inode, mode).await?;
+        let mut inode = store::inode::require(txn, request.inode, mode).await?;
         if request.read {
             permission::check(ctx.identity(), &inode, Access::READ)?;
             check_whole(txn, &inode).await?;
@@ -73,22 +73,28 @@ impl Operation for Open {
                     });
                 }
             }
-            begin_writing(txn, ctx, &inode, session).await?;
+            begin_writing(txn, ctx, &mut inode, session).await?;
         }
         shown(txn, inode).await
     }
 }
 
-/// Opens an existing file for writing.
+/// Opens an existing file for writing. The new session then decides whether the file is finished
+/// (protocol DS30).
 pub(crate) async fn begin_writing(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
-    inode: &Inode,
+    inode: &mut Inode,
     session: SessionId,
 ) -> Result<(), MetaError> {
     permission::check_write(ctx.identity(), inode)?;
     check_not_running(txn, ctx, inode).await?;
-    begin_session(txn, ctx, inode, session).await
+    begin_session(txn, ctx, inode, session).await?;
+    if inode.is_unfinished() {
+        inode.flags.set(InodeFlags::UNFINISHED, false);
+        store::inode::store(txn, inode);
+    }
+    Ok(())
 }
 
 #[async_trait]

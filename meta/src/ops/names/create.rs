@@ -155,7 +155,7 @@ async fn existing(
         let parent = request.parent;
         return Err(MetaError::Exists { parent });
     }
-    let inode = store::inode::require(txn, dentry.inode, ReadMode::Serializable).await?;
+    let mut inode = store::inode::require(txn, dentry.inode, ReadMode::Serializable).await?;
     match inode.kind() {
         FileKind::File => {}
         FileKind::Directory => return Err(MetaError::IsDirectory { inode: inode.id }),
@@ -173,7 +173,7 @@ async fn existing(
     // The request does not say whether the client will read, so the check is always made.
     open::check_whole(txn, &inode).await?;
     match request.session {
-        Some(session) => open::begin_writing(txn, ctx, &inode, session).await?,
+        Some(session) => open::begin_writing(txn, ctx, &mut inode, session).await?,
         None => permission::check(ctx.identity(), &inode, Access::READ)?,
     }
     Ok(CreateReply {

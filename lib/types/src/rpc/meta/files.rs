@@ -122,6 +122,17 @@ pub struct CloseRequest {
     pub edits: Vec<Edit>,
 }
 
+/// Sets or clears `InodeFlags::UNFINISHED`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetUnfinishedRequest {
+    /// The file.
+    pub inode: InodeId,
+    /// A write session of the caller. If it has ended, the request changes nothing.
+    pub session: SessionId,
+    /// The new value of the flag.
+    pub is_unfinished: bool,
+}
+
 /// Reports a length.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncRequest {
