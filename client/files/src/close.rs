@@ -9,6 +9,7 @@
 //! Which step a file has reached is its `Phase`, in the pure `InodeState`.
 
 mod sessions;
+mod unfinished;
 mod upgrade;
 
 use std::{
@@ -78,6 +79,7 @@ impl Closes {
         let handle = self.ctx.handles.file(id)?;
         let (file, holder) = (&handle.file, (handle.file.inode, owner));
         file.state.apply(InodeState::begin_flush);
+        self.flush_completion(&handle).await;
         let has_locks = self.locks.table.has_stored(holder);
         let awaits_rings = has_locks
             && operation::wait(self.ctx.env(), self.ctx.until_rings_written(file.inode))
@@ -130,6 +132,7 @@ impl Closes {
         if let Some(session) = session {
             file.state.apply(InodeState::begin_flush);
             file.reservation.ends(session);
+            self.release_completion(handle, session).await;
             self.writes.written_back(file).await;
             Box::pin(self.reports.until_edits_end(file)).await;
             let _exchange = file.exchange.lock().await;
@@ -177,6 +180,10 @@ impl Closes {
             .await;
         self.locks.release_locks_later(self.locks.table.end_all());
         for handle in ctx.handles.remove_all() {
+            let completion = &handle.completion;
+            if completion.has_unflushed_writes.load(Ordering::Relaxed) {
+                completion.is_unfinished.store(true, Ordering::Relaxed);
+            }
             self.release_later(handle);
         }
         self.wait_while_unwritten(ctx.background.idle(), deadline)

@@ -8,13 +8,16 @@ use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::{InodeId, LockOwner};
 
-use super::{Adapter, replies};
+use super::{Adapter, interrupts::has_died_of_signal, replies};
 use crate::{
     core::{Core, Descriptor},
     errno,
     file_flags::Command,
     flags,
-    kernel::length::{Caller, KernelLength, SETTLING},
+    kernel::{
+        length::{Caller, KernelLength, SETTLING},
+        threads,
+    },
 };
 
 impl Adapter {
@@ -165,7 +168,16 @@ impl Adapter {
 
     pub(super) fn flush(&self, header: Header, handle: HandleId, owner: LockOwner, reply: Reply) {
         let inode = self.inode(header.inode);
-
+        // Not in the operation, because a killed thread may get its answer before that begins.
+        if self
+            .core
+            .files
+            .access_of(handle)
+            .is_some_and(Access::writes)
+        {
+            let is_killed = has_died_of_signal(header.thread, &threads::status(header.thread));
+            self.core.files.note_closer(handle, is_killed);
+        }
         let work = move |core: Arc<Core>| async move {
             let flushed = core.files.flush(handle, owner).await;
             if core.files.access_of(handle).is_some_and(Access::writes)

@@ -175,6 +175,12 @@ pub(crate) fn find_fatal_signal(thread: u32) -> Option<bool> {
     if status.is_empty() {
         return (!threads::is_hidden(thread)).then_some(false);
     }
+    Some(is_killed(&status) || has_died_of_signal(thread, &status))
+}
+
+/// Whether a thread is in its exit, and a signal was the cause. `status` is its
+/// `/proc/<tid>/status`. False if the thread cannot be seen.
+pub(super) fn has_died_of_signal(thread: u32, status: &str) -> bool {
     // A thread that closes its files at its end has no memory any more. The `stat` of any other can
     // wait for a program that starts from this mount.
     let exit_code = || {
@@ -187,10 +193,9 @@ pub(crate) fn find_fatal_signal(thread: u32) -> Option<bool> {
             .parse::<i32>()
             .ok()
     };
-    Some(
-        is_killed(&status)
-            || !status.contains("\nVmSize:") && exit_code().is_some_and(|it| libc::WIFSIGNALED(it)),
-    )
+    !status.is_empty()
+        && !status.contains("\nVmSize:")
+        && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
 }
 
 /// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns

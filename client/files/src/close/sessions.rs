@@ -19,7 +19,7 @@ use crate::{
 
 /// The maximum number of attempts to close a file. Each attempt lasts for the whole time limit of a
 /// request. After that the session stays until the client ends.
-const CLOSES_MAX: u32 = 10;
+pub(super) const CLOSES_MAX: u32 = 10;
 
 impl Closes {
     /// Ends a session that is no longer needed, in the background.

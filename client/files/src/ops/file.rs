@@ -1,6 +1,6 @@
 //! Open files: open, write, flush, sync, close. `read` is a module of its own.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use client::{AppendRecord, Reply};
 use common::{
@@ -466,6 +466,16 @@ impl FileSystem {
         // After a failure in the middle, this is what was written: with an error, the program would
         // write it again.
         Ok(appended.written)
+    }
+
+    /// Says before a `flush` whether a signal ends the process that closes the descriptor. If that
+    /// holds for the last descriptor of a handle that can write, the file is unfinished, and is not
+    /// uploaded (protocol DS30).
+    pub fn note_closer(&self, handle: HandleId, is_killed: bool) {
+        if let Ok(handle) = self.ctx.handles.file(handle) {
+            let is_unfinished = &handle.completion.is_unfinished;
+            is_unfinished.store(is_killed, Ordering::Relaxed);
+        }
     }
 
     /// What close(2) does for one descriptor of an open file: all writes are stored with their

@@ -7,7 +7,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -171,6 +171,18 @@ pub(crate) struct FileHandle {
     pub(crate) errors: SeenErrors,
     /// The session that shows that a program runs which was opened with this handle.
     pub(crate) runs: Option<SessionId>,
+    pub(crate) completion: Completion,
+}
+
+/// Whether the writer of a handle leaves its file unfinished (protocol DS30).
+#[derive(Debug, Default)]
+pub(crate) struct Completion {
+    /// A write has begun since the last flush.
+    pub(crate) has_unflushed_writes: AtomicBool,
+    /// The writer has died, or the client ends before the writer has closed the file.
+    pub(crate) is_unfinished: AtomicBool,
+    /// The value of `is_unfinished` that the metadata server has. It is locked during a request.
+    pub(crate) reported: tokio::sync::Mutex<bool>,
 }
 
 impl FileHandle {

@@ -1,6 +1,8 @@
 //! What a write needs before it begins: the session of its handle (protocol L1), and no truncate of
 //! its file under way.
 
+use std::sync::atomic::Ordering;
+
 use tokio::sync::RwLockReadGuard;
 use types::{
     id::SessionId,
@@ -29,10 +31,16 @@ impl FileHandle {
         self.file.check_kept()
     }
 
+    fn note_write(&self) {
+        let unflushed = &self.completion.has_unflushed_writes;
+        unflushed.store(true, Ordering::Relaxed);
+    }
+
     /// Does the same as `Writes::begin_write` if that needs no waiting. Returns `None` if it
     /// does, or if it would fail.
     pub(crate) fn try_begin_write(&self) -> Option<WriteGuard<'_>> {
         self.check_writable().ok()?;
+        self.note_write();
         let is_open = self.session.try_read().ok()?;
         let no_truncate = self.file.truncation.try_read().ok()?;
         let session = (*is_open)?;
@@ -53,6 +61,7 @@ impl Writes {
         handle: &'a FileHandle,
     ) -> Result<WriteGuard<'a>, Status> {
         handle.check_writable()?;
+        handle.note_write();
         let (is_open, session) = self.writing(handle).await?;
         let no_truncate = operation::wait(self.ctx.env(), handle.file.truncation.read()).await?;
         if let Some(tries) = handle.file.state.get(InodeState::unended_truncate) {
