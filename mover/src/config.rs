@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use common::{config::Config, logging::LogFormat};
 use documented::DocumentedFields;
+use glob::Pattern;
 use role::StartError;
 use serde::{Deserialize, Serialize};
 
@@ -39,10 +40,15 @@ pub struct MoverConfig {
     /// Memory for chunks that are being fetched and stored, at least 64 MiB; uploads, and chunks
     /// that find no room, each use up to a quarter as much in addition.
     pub memory_bytes: u64,
-    /// A file of an uploaded directory is finished when it was not changed for this many seconds.
+    /// A file of an uploaded directory is uploaded when it is finished and was not changed for this
+    /// many seconds.
     pub upload_after_s: u64,
-    /// A file that is still being appended to is uploaded at this interval, which grows by as much
-    /// with each 16 MiB of the file. 0: never.
+    /// Patterns of logs, such as "*.log", which are uploaded while they grow and also if their
+    /// writer has died. They are compared with the path below the uploaded directory, and `*` also
+    /// matches `/`.
+    pub upload_logs: Vec<String>,
+    /// A log is uploaded at this interval while it grows. The interval rises by as much with each
+    /// 16 MiB of the file. 0: never.
     pub upload_logs_s: u64,
     /// Further names of files that appear in a bucket only after all older files below their
     /// directory, as `latest*` and `_SUCCESS` do; one `*` stands for any text.
@@ -129,6 +135,7 @@ impl Default for MoverConfig {
             data: PathBuf::new(),
             memory_bytes: 1 << 30,
             upload_after_s: 10,
+            upload_logs: Vec::new(),
             upload_logs_s: 60,
             upload_markers: Vec::new(),
             evict_after_s: 900,
@@ -160,7 +167,17 @@ impl MoverConfig {
                 return wrong(format!("`requests_max` of {url} must be above 0"));
             }
         }
-        Ok(())
+        self.log_patterns().map(drop)
+    }
+
+    /// The compiled patterns of `upload_logs`.
+    pub(crate) fn log_patterns(&self) -> Result<Vec<Pattern>, StartError> {
+        let compile = |text: &String| {
+            Pattern::new(text).map_err(|error| StartError::Config {
+                reason: format!("`upload_logs` has `{text}`, which is no pattern: {error}"),
+            })
+        };
+        self.upload_logs.iter().map(compile).collect()
     }
 }
 
@@ -186,6 +203,7 @@ mod tests {
         for (text, key) in [
             ("mgmtd = []", "mgmtd"),
             ("memory_bytes = 5", "memory_bytes"),
+            ("upload_logs = [\"[a\"]", "upload_logs"),
             ("buckets = { lake = {} }", "buckets"),
             ("buckets = { \"s3://lake/a\" = {} }", "s3://lake/a"),
             (

@@ -232,6 +232,7 @@ async fn start(
         files,
         memory,
         after_s: config.upload_after_s,
+        logs: config.log_patterns()?,
         logs_s: config.upload_logs_s,
         markers: config.upload_markers.clone(),
     };

@@ -1,7 +1,8 @@
 //! Uploads the finished files of directories (protocol DS14 to DS16).
 //!
-//! A file is finished when no program has it open for writing and it was not changed for a while.
-//! Its object appears only when all older files below its directory are there.
+//! A file is finished when no program has it open for writing and no writer has died. It is
+//! uploaded when it was not changed for a while. Its object appears only when all older files below
+//! its directory are there. Only the logs that the settings name are uploaded earlier (`logs`).
 //!
 //! A mover looks at all files again and again, and compares them with what it has noted in the
 //! metadata store. Whatever interrupts it, the next look continues. `plan` decides the order,
@@ -27,6 +28,7 @@ use common::{
     env::Instant,
     worker::{Next, Worker},
 };
+use glob::Pattern;
 use types::{
     id::InodeId,
     inode::Inode,
@@ -48,6 +50,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
+/// What users are told about an unfinished file.
+const UNFINISHED: &str = "it is unfinished, because its writer has died; write it again, remove it, or `touch` it to upload it as it is";
+
 /// What was uploaded, by key.
 type Known = BTreeMap<String, UploadedFile>;
 
@@ -57,8 +62,10 @@ pub(crate) struct Uploads {
     pub(crate) duty: Duty,
     pub(crate) files: Arc<Files>,
     pub(crate) memory: Arc<Memory>,
-    /// A file is finished when it was not changed for this many seconds.
+    /// See `MoverConfig::upload_after_s`.
     pub(crate) after_s: u64,
+    /// See `MoverConfig::upload_logs`.
+    pub(crate) logs: Vec<Pattern>,
     /// See `MoverConfig::upload_logs_s`.
     pub(crate) logs_s: u64,
     /// See `MoverConfig::upload_markers`.
@@ -84,7 +91,7 @@ pub(crate) struct State {
     sessions: Vec<CloseRequest>,
     /// The objects without a file, while no file waits.
     removed: BTreeMap<String, removals::Removed>,
-    /// The files that programs are still writing, by their keys.
+    /// The logs that are not in the bucket as they are here, by their keys.
     logs: BTreeMap<String, logs::Log>,
 }
 
@@ -233,14 +240,13 @@ impl Uploads {
                 .iter()
                 .for_each(|it| add_reason(&mut shown.in_use, key, it));
         }
-        let mut open = BTreeSet::new();
         if plan.is_empty() {
             (shown.busy_since_s, shown.is_overtaken) = (None, false);
             state.known = Some(known);
         } else {
-            open = self.follow(&plan, &files, known, state, &mut shown).await?;
+            self.follow(&plan, &files, known, state, &mut shown).await?;
         }
-        self.find_logs(&plan, &files, &open, state);
+        self.find_logs(&plan, &mut state.logs);
         if self
             .send_logs(&self.target(&shown)?, &mut state.logs, &files)
             .await
@@ -267,10 +273,18 @@ impl Uploads {
         let (now, now_s, mut pending) = (self.duty.client.env.now(), self.duty.now_s(), Vec::new());
         let mut blocked = std::mem::take(&mut state.blocked);
         for (key, inode) in files {
-            let version = FileVersion::of(inode);
+            let (version, is_unfinished) = (FileVersion::of(inode), self.is_unfinished(key, inode));
+            // Also if its version is in the bucket: a dead host may not have reported its writes.
+            if is_unfinished {
+                add_reason(&mut shown.in_use, key, UNFINISHED);
+            }
             if known.get(key).is_some_and(|file| file.version == version) {
                 shown.files += 1;
                 shown.bytes += inode.length();
+                continue;
+            }
+            // Otherwise the output of a killed job would hold up `latest` of all later ones.
+            if is_unfinished && !plan::is_in_checkpoint(key, |it| files.contains_key(it)) {
                 continue;
             }
             let blocked = blocked
@@ -286,58 +300,30 @@ impl Uploads {
                 // Not the time of the last change of attributes: `chmod -R` changes it in the order
                 // of the names.
                 time: (inode.times.mtime_ns, inode.times.ctime_ns),
-                is_ready: now_s.saturating_sub(changed_s(inode)) >= self.after_s && !is_paused,
+                is_ready: now_s.saturating_sub(changed_s(inode)) >= self.after_s
+                    && !is_paused
+                    && !is_unfinished,
             });
         }
-        shown.waiting = pending.len() as u64;
+        shown.waiting = files.len() as u64 - shown.files;
         Plan::new(pending, &self.markers)
     }
 
-    /// Finds the files that are in use. Checkpoints and markers must appear complete and in order.
-    fn find_logs(
-        &self,
-        plan: &Plan<'_>,
-        files: &BTreeMap<String, Inode>,
-        open: &BTreeSet<&str>,
-        state: &mut State,
-    ) {
-        let (mut before, now_s) = (std::mem::take(&mut state.logs), self.duty.now_s());
-        for planned in plan.files.iter().filter(|_| self.logs_s > 0) {
-            let Pending {
-                key,
-                length,
-                is_ready,
-                ..
-            } = planned.file;
-            let is_changing =
-                !is_ready && now_s.saturating_sub(changed_s(&files[key])) <= self.after_s;
-            let name = key.rsplit('/').next().unwrap_or(key);
-            let log = before.remove(key);
-            // Such a file waits for an older one, so the round has not asked whether it is open.
-            let is_unknown = !is_ready && log.is_some();
-            if (is_changing || is_unknown || open.contains(key))
-                && length > 0
-                && (planned.checkpoint.is_none() || logs::is_named_like_one(name))
-                && !key.split('/').any(logs::is_temporary)
-                && !plan::is_marker(name, &self.markers)
-            {
-                state.logs.insert(
-                    key.to_owned(),
-                    log.unwrap_or_else(|| logs::Log::new(self.duty.client.env.now())),
-                );
-            }
-        }
+    /// Whether a file is kept out of the bucket because its writer has died. A log is useful
+    /// without its end, above all after a crash.
+    fn is_unfinished(&self, key: &str, inode: &Inode) -> bool {
+        inode.is_unfinished() && !self.is_log(key)
     }
 
-    /// Uploads the files of a plan, and notes what has become of them. Returns the open ones.
-    async fn follow<'a>(
+    /// Uploads the files of a plan, and notes what has become of them.
+    async fn follow(
         &self,
-        plan: &Plan<'a>,
+        plan: &Plan<'_>,
         files: &BTreeMap<String, Inode>,
         mut known: Known,
         state: &mut State,
         shown: &mut Upload,
-    ) -> Result<BTreeSet<&'a str>, Status> {
+    ) -> Result<(), Status> {
         // This may take hours, in which `penstock status` has to know of it.
         let begun = Upload {
             busy_since_s: shown.busy_since_s.or(Some(self.duty.now_s())),
@@ -383,7 +369,7 @@ impl Uploads {
                 },
             );
         }
-        Ok(report.open)
+        Ok(())
     }
 
     /// Forgets the objects of files that do not exist any more, and removes the parts of unfinished

@@ -13,4 +13,5 @@ mod space;
 mod support;
 mod training;
 mod trouble;
+mod unfinished;
 mod uploads;

@@ -212,7 +212,7 @@ impl World {
         let text = fs::read_to_string(&config).unwrap();
         let (joined, _) = text.split_once(OWN_SETTINGS).unwrap_or((&text, ""));
         let text = format!(
-            "{joined}{OWN_SETTINGS}upload_after_s = 1\nevict_after_s = {EVICT_AFTER_S}\nbuckets = {{ \"s3://lake\" = {bucket} }}\n"
+            "{joined}{OWN_SETTINGS}upload_after_s = 1\nupload_logs = [\"*.log\"]\nupload_logs_s = 1\nevict_after_s = {EVICT_AFTER_S}\nbuckets = {{ \"s3://lake\" = {bucket} }}\n"
         );
         fs::write(&config, text).unwrap();
         let log = self.cluster.dir().join(format!("logs/mover-{node}.log"));

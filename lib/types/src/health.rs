@@ -178,7 +178,7 @@ kinds! {
     ScrubLate = "scrub-late", Warning;
     /// RDMA cards are not used: the cluster encrypts everything, or a host has fallen back to TCP.
     RdmaUnused = "rdma-unused", Note;
-    /// A file is in use and is no log, so it is uploaded only after it is closed.
+    /// A file is not uploaded, because its writer has died or it is a long log that is still open.
     UploadInUse = "upload-in-use", Note;
 }
 

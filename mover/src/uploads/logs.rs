@@ -1,6 +1,7 @@
 //! Uploads logs while programs write them (protocol DS28).
 //!
-//! No server knows whether a file is only appended to. So the mover reads it twice, and compares.
+//! No server can tell a log from half of a model, so the settings name the logs. Their objects do
+//! not count as uploads: a finished log is sent once more, in its order among the other files.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,85 +19,54 @@ use types::{
 
 use super::{
     Uploads, changed_s,
+    plan::{Plan, is_marker},
     send::{Outgoing, Sent, Target},
 };
 
-/// With each so many bytes of a file, its interval grows by the shortest one. So a large file that
-/// is being copied is never due.
+/// With each so many bytes of a file, its interval grows by the shortest one. Each upload sends
+/// the whole file again.
 const STEP_BYTES: u64 = 16 << 20;
-/// A log is sent with one request, so that the bytes which are sent are those that were compared.
+/// A log is sent with one request, from memory, because it changes meanwhile.
 const BYTES_MAX: u64 = 128 << 20;
 /// After this time, the other logs are left to the next look, so that checkpoints do not wait.
 const LIMIT: Duration = Duration::from_secs(5);
 
-const REWRITTEN: &str =
-    "it is in use and is not only appended to, so it is uploaded only after it is closed";
 const TOO_LONG: &str =
     "it is in use and longer than 128 MiB, so it is uploaded only after it is closed";
-const UNWRITTEN: &str =
-    "it is in use and has a block of zeros, so it is uploaded when that is written or it is closed";
-/// So many zeros are taken for space that a program has allocated and not written yet.
-const BLOCK_BYTES: usize = 4096;
-/// At the end of a file, fewer are enough.
-const END_BYTES: usize = 512;
 
-/// Whether a file or directory will probably be renamed when it is complete.
-pub(super) fn is_temporary(name: &str) -> bool {
-    let endings = ["tmp", "temp", "part", "partial", "incomplete"];
-    let of_tools = ["_COPYING_", "crdownload", "download"];
-    let is_ending = |it| endings.contains(&it) || of_tools.contains(&it);
-    name.starts_with('.')
-        || name.starts_with("tmp")
-        || name == "_temporary"
-        || name.split('.').skip(1).any(is_ending)
-}
-
-/// Whether a file is a log even in a checkpoint. Directories of jobs and of days have numbers as
-/// their names, so they count as checkpoints.
-pub(super) fn is_named_like_one(name: &str) -> bool {
-    name.contains("tfevents") || matches!(name.rsplit_once('.'), Some((_, "log" | "out" | "err")))
-}
-
-/// The length and the hash of what a file or an object has contained.
-#[derive(Clone, Copy)]
-struct Prefix(usize, blake3::Hash);
-
-impl Prefix {
-    fn of(content: &[u8]) -> Self {
-        Self(content.len(), blake3::hash(content))
-    }
-
-    fn begins(self, content: &[u8]) -> bool {
-        content
-            .get(..self.0)
-            .is_some_and(|it| blake3::hash(it) == self.1)
-    }
-}
-
-/// A file that is open for writing, or that keeps changing.
+/// A log that is not in the bucket as a finished file.
 pub(super) struct Log {
     /// When it was found, or last read.
     since: Instant,
-    /// What was read then.
-    read: Option<Prefix>,
-    /// The version and the entity tag, if that was uploaded.
-    sent: Option<(FileVersion, String)>,
+    /// The version that was uploaded last.
+    sent: Option<FileVersion>,
     /// Why it is not uploaded.
     pub(super) problem: Option<String>,
 }
 
-impl Log {
-    pub(super) fn new(since: Instant) -> Self {
-        Self {
-            since,
-            read: None,
-            sent: None,
-            problem: None,
+impl Uploads {
+    /// Whether the settings name a file as a log. A marker is none, because it must wait for the
+    /// older files.
+    pub(super) fn is_log(&self, key: &str) -> bool {
+        let name = key.rsplit('/').next().unwrap_or(key);
+        self.logs.iter().any(|it| it.matches(key)) && !is_marker(name, &self.markers)
+    }
+
+    /// Replaces `logs` by the logs among the files of a plan, and keeps what is known of them.
+    pub(super) fn find_logs(&self, plan: &Plan<'_>, logs: &mut BTreeMap<String, Log>) {
+        let (mut before, since) = (std::mem::take(logs), self.duty.client.env.now());
+        for file in plan.files.iter().map(|it| &it.file) {
+            if self.logs_s > 0 && file.length > 0 && self.is_log(file.key) {
+                let log = before.remove(file.key).unwrap_or(Log {
+                    since,
+                    sent: None,
+                    problem: None,
+                });
+                logs.insert(file.key.to_owned(), log);
+            }
         }
     }
-}
 
-impl Uploads {
     /// Looks at the logs that are due. Returns whether there was one.
     pub(super) async fn send_logs(
         &self,
@@ -111,14 +81,11 @@ impl Uploads {
         for (key, log) in logs.into_iter().take_while(|_| env.now() < began + LIMIT) {
             let inode = &files[key];
             let interval = self.logs_s.saturating_mul(1 + inode.length() / STEP_BYTES);
-            // The first upload needs two reads.
-            let interval = Duration::from_secs(interval) / if log.sent.is_some() { 1 } else { 2 };
-            let is_sent = log.sent.as_ref().map(|it| it.0) == FileVersion::of(inode);
-            if is_sent || began - log.since < interval || log.problem.as_deref() == Some(REWRITTEN)
-            {
+            let is_sent = log.sent == FileVersion::of(inode);
+            if is_sent || began - log.since < Duration::from_secs(interval) {
                 continue;
             }
-            let sent = self.send_log(target, key, inode, log).await;
+            let sent = self.send_log(target, key, inode.id, log).await;
             log.problem = sent.unwrap_or_else(|status| Some(status.message));
             (log.since, was_due) = (env.now(), true);
         }
@@ -130,15 +97,21 @@ impl Uploads {
         &self,
         target: &Target<'_>,
         key: &str,
-        inode: &Inode,
+        id: InodeId,
         log: &mut Log,
     ) -> Result<Option<String>, Status> {
+        // The object is looked up before the file. Otherwise a mover that was suspended could
+        // replace a newer object with older content (protocol DS16).
+        let mut known = self.duty.uploaded(target.upload.directory, key).await?;
+        let before = known.remove(key).unwrap_or_default();
+        let request = InodeRequest { inode: id };
+        let inode = &self.duty.ask::<GetAttr>(&request).await?;
         let (Some(version), Some(layers)) = (FileVersion::of(inode), Layers::of(inode)) else {
             return Ok(None);
         };
         // A finished file must wait for the older ones (protocol DS15).
         if self.duty.now_s().saturating_sub(changed_s(inode)) >= self.after_s
-            && self.check(version).await?.is_ok()
+            && self.check(key, version).await?.is_ok()
         {
             return Ok(None);
         }
@@ -146,38 +119,16 @@ impl Uploads {
             return Ok(Some(TOO_LONG.to_owned()));
         }
         let content = self.read(version, &layers, 0..version.length).await?;
-        let now = self
-            .duty
-            .ask::<GetAttr>(&InodeRequest { inode: inode.id })
-            .await?;
+        let now = self.duty.ask::<GetAttr>(&request).await?;
         let is_cut =
             FileVersion::of(&now).map(|it| it.truncate_version) != Some(version.truncate_version);
-        if is_cut || now.nlink == 0 || log.read.is_some_and(|it| !it.begins(&content)) {
-            return Ok(Some(REWRITTEN.to_owned()));
-        }
-        if content
-            .chunks_exact(BLOCK_BYTES)
-            .any(|it| it == [0; BLOCK_BYTES])
-            || content.ends_with(&[0; END_BYTES])
-        {
-            return Ok(Some(UNWRITTEN.to_owned()));
-        }
-        if log.read.replace(Prefix::of(&content)).is_none() {
+        // What a truncate or a removal has taken away was read as zeros.
+        if is_cut || now.nlink == 0 {
             return Ok(None);
-        }
-        let known = self
-            .duty
-            .uploaded(target.upload.directory, key)
-            .await?
-            .remove(key);
-        let before = known.unwrap_or_default();
-        let is_own = log.sent.as_ref().is_some_and(|it| it.1 == before.etag);
-        if !is_own && !target.is_prefix(key, &before.etag, &content).await? {
-            return Ok(Some(REWRITTEN.to_owned()));
         }
         match self.put_log(target, key, inode, content, before).await? {
             Sent::Done(uploaded) => {
-                log.sent = Some((version, uploaded.etag.clone()));
+                log.sent = Some(version);
                 self.note_file(target, key, uploaded).await?;
                 Ok(None)
             }

@@ -30,7 +30,7 @@ pub(super) struct Pending<'a> {
     pub(super) length: u64,
     /// When it was finished.
     pub(super) time: (i64, u64),
-    /// It was not changed for a while, and has not just failed.
+    /// It was not changed for a while, its writer has not died, and it has not just failed.
     pub(super) is_ready: bool,
 }
 
@@ -84,6 +84,13 @@ fn is_numbered(directory: &str) -> bool {
         .to_ascii_lowercase();
     let digits = name.bytes().filter(u8::is_ascii_digit).count();
     digits > 0 && (digits == name.len() || WORDS.iter().any(|word| name.contains(word)))
+}
+
+/// Whether a key lies in a checkpoint. `exists` says whether a file has the given key.
+pub(super) fn is_in_checkpoint(key: &str, exists: impl Fn(&str) -> bool) -> bool {
+    directories(key)
+        .skip(1)
+        .any(|it| is_numbered(it) || exists(&format!("{it}.metadata")))
 }
 
 /// Whether a name is that of a marker. One `*` in a pattern stands for any text.
@@ -342,6 +349,16 @@ mod tests {
             "b c d |  | "
         );
         assert_eq!(waves(&["1/a*", "1/b", "1/c"]), " |  | ");
+    }
+
+    #[test]
+    fn a_checkpoint_has_a_number_or_a_metadata_file_and_is_not_the_top() {
+        let exists = |key: &str| ["last/.metadata", ".metadata"].contains(&key);
+        let keys = ["a/step-9/b/x", "last/x", "a/x", "900"];
+        assert_eq!(
+            keys.map(|key| is_in_checkpoint(key, exists)),
+            [true, true, false, false]
+        );
     }
 
     /// All trees of four files in five directories, with any of them not ready.

@@ -71,8 +71,6 @@ struct HeldWave {
 pub(super) struct Report<'a> {
     pub(super) done: Vec<(&'a str, UploadedFile)>,
     pub(super) blocked: Vec<(&'a str, Why)>,
-    /// The files that programs have open for writing.
-    pub(super) open: BTreeSet<&'a str>,
     /// The newest checkpoint that has arrived as a whole, and when it was finished.
     pub(super) complete: Option<(String, u64)>,
     /// A file was ready to be sent.
@@ -197,11 +195,8 @@ impl<'a, 'b> Round<'a, 'b> {
         if version.length <= COPIED_BYTES_MAX {
             content = Some(self.tools.read(version, &layers, 0..version.length).await?);
         }
-        let checked = self.tools.check(version).await?;
-        if matches!(checked, Err(Sent::Open | Sent::Changed)) {
-            self.report.lock().open.insert(self.plan.files[at].file.key);
-        }
-        match checked {
+        let key = self.plan.files[at].file.key;
+        match self.tools.check(key, version).await? {
             Ok(0) | Err(Sent::Gone) => return Ok(Err(Outcome::Gone)),
             Ok(_) if content.is_some() => return Ok(Ok(content)),
             Ok(_) => {}
@@ -341,7 +336,10 @@ impl<'a, 'b> Round<'a, 'b> {
             .version
             .filter(|_| self.plan.files[at].checkpoint.is_some())
         {
-            let is_removed = matches!(self.tools.check(version).await, Ok(Ok(0) | Err(Sent::Gone)));
+            let is_removed = matches!(
+                self.tools.check(key, version).await,
+                Ok(Ok(0) | Err(Sent::Gone))
+            );
             self.report.lock().is_overtaken |= is_removed;
         }
         match self

@@ -21,7 +21,7 @@ use types::{
 use super::Uploads;
 use crate::{
     answers::UploadedPart,
-    bucket::{Bucket, Failure, NewObject, PROBE, Part, Present},
+    bucket::{Bucket, Failure, NewObject, PROBE, Present},
 };
 
 /// Longer files are uploaded in parts of at least this size.
@@ -44,7 +44,7 @@ pub(super) enum Sent {
     Done(UploadedFile),
     /// A program has it open for writing.
     Open,
-    /// It is being changed. The next look decides again.
+    /// It is being changed, or its writer has died. The next look decides again.
     Changed,
     /// It was removed.
     Gone,
@@ -255,7 +255,7 @@ impl Uploads {
             Some(content) => content.clone(),
             None => {
                 let data = self.read(version, layers, 0..version.length).await?;
-                if let Err(other) = self.check(version).await? {
+                if let Err(other) = self.check(file.key, version).await? {
                     return Ok(Err(other));
                 }
                 data
@@ -287,7 +287,7 @@ impl Uploads {
             bucket.abort(object, &id).await?;
             return Ok(Err(Sent::Changed));
         };
-        if let Err(other) = self.check(version).await? {
+        if let Err(other) = self.check(key, version).await? {
             bucket.abort(object, &id).await?;
             return Ok(Err(other));
         }
@@ -358,7 +358,10 @@ impl Uploads {
                     return Ok(Some(same));
                 }
                 // Otherwise a very long file would hold up the others after it was changed.
-                if matches!(self.check(version).await?, Err(Sent::Changed | Sent::Gone)) {
+                if matches!(
+                    self.check(key, version).await?,
+                    Err(Sent::Changed | Sent::Gone)
+                ) {
                     return Ok(None);
                 }
                 let _memory = self.memory.reserve(range.end - range.start).await;
@@ -389,9 +392,13 @@ impl Uploads {
         Ok(())
     }
 
-    /// Checks that a file still has this version, and that no program has it open for writing.
-    /// Returns the number of its names, or what is different.
-    pub(super) async fn check(&self, version: FileVersion) -> Result<Result<u32, Sent>, Status> {
+    /// Checks that a file still has this version, and is finished. Returns the number of its
+    /// names, or what is different.
+    pub(super) async fn check(
+        &self,
+        key: &str,
+        version: FileVersion,
+    ) -> Result<Result<u32, Sent>, Status> {
         if version.length > OBJECT_MAX {
             let reason = "the file is longer than 5 TiB, the limit of objects";
             return Ok(Err(Sent::Refused(reason.to_owned())));
@@ -400,11 +407,13 @@ impl Uploads {
             inode: version.inode,
         };
         Ok(match self.duty.ask::<GetWriters>(&request).await {
-            Ok((inode, is_written)) if has_content(&inode, version) && !is_written => {
+            Ok((inode, false))
+                if has_content(&inode, version) && !self.is_unfinished(key, &inode) =>
+            {
                 Ok(inode.nlink)
             }
             Ok((inode, _)) if inode.nlink == 0 => Err(Sent::Gone),
-            Ok((inode, _)) if has_content(&inode, version) => Err(Sent::Open),
+            Ok((inode, true)) if has_content(&inode, version) => Err(Sent::Open),
             Ok(_) => Err(Sent::Changed),
             Err(status) if status.code == StatusCode::Stale => Err(Sent::Gone),
             Err(status) if status.code == StatusCode::DataLost => {
@@ -529,41 +538,6 @@ impl Target<'_> {
             is_sending,
             ..before.clone()
         }
-    }
-
-    /// Whether `content` begins with the object that has this entity tag. Also true if there is no
-    /// such object, because an upload replaces no other one.
-    pub(super) async fn is_prefix(
-        &self,
-        key: &str,
-        etag: &str,
-        content: &[u8],
-    ) -> Result<bool, Status> {
-        let (set, key) = (self.upload.directory, &self.key_of(key));
-        let present = self
-            .bucket
-            .head(set, key)
-            .await?
-            .filter(|it| it.etag == etag);
-        let length = present.map_or(0, |it| it.length);
-        let mut rest = Some(content).filter(|_| length <= content.len() as u64);
-        if length > 0 && rest.is_some() {
-            let part = Part {
-                set,
-                key,
-                etag,
-                length,
-                range: 0..length,
-                version: None,
-                is_ahead: true,
-            };
-            self.bucket
-                .get(&part, |bytes| {
-                    rest = rest.and_then(|it| it.strip_prefix(bytes))
-                })
-                .await?;
-        }
-        Ok(rest.is_some())
     }
 
     /// Fails unless the bucket removes only the object that a request names by its entity tag

@@ -38,25 +38,21 @@ def capabilities_within_the_grant():
 
 
 def logs_are_uploaded():
-    with Measured("--storage", "1", "--bucket", mover=dict(upload_after_s=1, upload_logs_s=2)) as cluster:
+    patterns = ["new", "continued", "re*", "*.out", "latest"]
+    with Measured("--storage", "1", "--bucket", mover=dict(upload_after_s=1, upload_logs=patterns, upload_logs_s=2)) as cluster:
         bucket, top = cluster.dir / "bucket/run", cluster.mount / "run"
         bucket.mkdir()
         for name in "continued", "restarted", "removed":
             (bucket / name).write_text("first run\n")
         penstock("admin", "dataset", "add", "s3://local/run", "/run", "--upload")
-        for name in "step-1", "48151", "tmp-model":
+        for name in "step-1", "48151":
             (top / name).mkdir()
-        modes = {"new": "a", "continued": "a", "restarted": "w", "database": "w", "latest": "a", "model.tmp": "a", "step-1/shard": "a"}
-        modes |= {"48151/job.out": "a", "tmp-model/part": "a", "allocated": "w"}
+        modes = {"new": "a", "continued": "a", "restarted": "w", "latest": "a", "model": "a", "step-1/shard": "a", "48151/job.out": "a"}
         files = {name: open(top / name, mode) for name, mode in modes.items()}
-        files["allocated"].truncate(1 << 20)
-        short = open(top / "short", "wb", buffering=0)
-        short.write(b"header"), short.truncate(1000), os.fsync(short)
         (top / "continued").chmod(0o600)
 
         def write_until(what, look):
             def write():
-                files["database"].seek(0)
                 for file in files.values():
                     print(time.time(), file=file, flush=True)
                     os.fsync(file)
@@ -69,14 +65,11 @@ def logs_are_uploaded():
         write_until("the first lines", lambda: True)
         (top / "removed").unlink()
         for _ in range(2):
-            written = {name: (top / name).read_text() for name in ("new", "continued", "reopened", "48151/job.out")}
+            written = {name: (top / name).read_text() for name in ("new", "continued", "restarted", "reopened", "48151/job.out")}
             write_until("the logs", lambda: all(uploaded(name).startswith(text) for name, text in written.items()))
             penstock("admin", "dataset", "refresh", "/run")
-        write_until("the names of the others", lambda: "it is in use" in status())
-        assert status().startswith("healthy") and "not only appended to" in penstock("admin", "dataset", "list", "--uploads")
-        assert not any(map(uploaded, ["allocated", "short", "tmp-model/part"]))
-        files["short"] = short
-        assert [uploaded(it) for it in ("restarted", "removed", "database", "latest", "model.tmp", "step-1/shard")] == ["first run\n"] * 2 + [""] * 4
+        assert status().startswith("healthy")
+        assert [uploaded(it) for it in ("removed", "latest", "model", "step-1/shard")] == ["first run\n"] + [""] * 3
         for file in files.values():
             file.close()
         penstock("admin", "dataset", "wait", "/run")

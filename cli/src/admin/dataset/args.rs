@@ -61,7 +61,8 @@ object is left.")]
     },
     /// Let the finished files of a directory appear in a bucket.
     #[command(after_help = "\
-A file is uploaded when no program has it open for writing and it was not changed for 10 s. Objects appear as
+A file is uploaded when no program has it open for writing and it was not changed for 10 s. If its writer
+has died, it is unfinished: `penstock status` names it, and `touch` lets it be uploaded. Objects appear as
 a whole. Files of checkpoints, markers such as `latest` and `_SUCCESS`, and the newest file of a directory
 appear only after all older files below their directory. So a checkpoint is complete when its last
 file is there. The newest checkpoint goes first. Symbolic links are not uploaded, and `wait` names them.

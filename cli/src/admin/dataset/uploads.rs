@@ -36,7 +36,7 @@ struct View<'a> {
     waiting: u64,
     /// Keys that cannot be uploaded, with the reasons.
     problems: &'a [(String, String)],
-    /// Keys of files that are uploaded only after they are closed, with the reasons.
+    /// Keys of unfinished files and of long logs that are still open, with the reasons.
     in_use: &'a [(String, String)],
     /// The number of symbolic links and special files, and some of them.
     left_out: u64,

@@ -134,8 +134,8 @@ pub struct Upload {
     pub busy_since_s: Option<u64>,
     /// In that time, programs have removed or changed files before they had arrived.
     pub is_overtaken: bool,
-    /// Some files that are in use and cannot be uploaded as logs, with their keys and the reasons
-    /// (protocol DS28). Unlike `problems`, they need no operator.
+    /// Some files that are unfinished, and logs that cannot be uploaded while they grow, with their
+    /// keys and the reasons (protocol DS28, DS30). Unlike `problems`, they need no operator.
     pub in_use: Vec<(String, String)>,
 }
 

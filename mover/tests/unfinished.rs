@@ -1,0 +1,99 @@
+//! Only finished files and the logs that the settings name appear in a bucket (protocol DS28,
+//! DS30). The movers of these tests take `*.log` for logs, and upload them each second.
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use tests::{process::Killed, run, wait};
+
+use crate::support::World;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// A cluster whose directory /out is uploaded, and that directory in the mount.
+fn uploading() -> (World, PathBuf) {
+    let world = World::new(&["--storage", "1", "--replicas", "1"]);
+    let bound = world.dataset(&["upload", "/out", "s3://lake/out"]);
+    bound.expect_ok("upload");
+    let directory = world.cluster.mount().join("out");
+    (world, directory)
+}
+
+/// Lets a program write one line to a file, and kills it while it has the file open.
+fn write_and_die(path: &Path) {
+    let script = r#"exec > "$0"; echo half; exec sleep 600"#;
+    let writer = Command::new("sh").args(["-c", script]).arg(path).spawn();
+    let _killed = Killed(writer.unwrap());
+    wait::until("the line", LIMIT, || match fs::read_to_string(path) {
+        Ok(text) if text == "half\n" => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+fn until_uploaded(world: &World, key: &str, expected: &str) {
+    wait::until(key, LIMIT, || match world.text(key) {
+        Some(text) if text == expected => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+/// A program writes a model for longer than the interval of logs, fails, and removes it.
+#[test]
+fn a_growing_file_is_uploaded_only_if_it_is_a_listed_log() {
+    let (world, directory) = uploading();
+    let mut model = File::create(directory.join("model.bin")).unwrap();
+    let mut log = File::create(directory.join("train.log")).unwrap();
+    for lines in 1..=2 {
+        for file in [&mut model, &mut log] {
+            file.write_all(b"line\n").unwrap();
+            file.sync_all().unwrap();
+        }
+        until_uploaded(&world, "out/train.log", &"line\n".repeat(lines));
+    }
+    model.write_all(b"error\n").unwrap();
+    drop(model);
+    fs::remove_file(directory.join("model.bin")).unwrap();
+    drop(log);
+    world.dataset(&["wait", "/out"]).expect_ok("wait");
+    assert_eq!(world.bucket.keys(), ["out/train.log"]);
+}
+
+#[test]
+fn the_file_of_a_killed_writer_is_named_and_waits_for_a_touch() {
+    let (world, directory) = uploading();
+    fs::create_dir(directory.join("step-1")).unwrap();
+    for name in ["model.bin", "train.log", "again", "step-1/shard"] {
+        write_and_die(&directory.join(name));
+    }
+    fs::write(directory.join("step-1/.metadata"), "shard").unwrap();
+    fs::write(directory.join("again"), "whole\n").unwrap();
+    // The newest file of a directory waits for the older ones below it, so this one lies apart.
+    fs::create_dir(directory.join("other")).unwrap();
+    let script = r#"exec > "$0"; echo failed; exit 3"#;
+    let mut failing = Command::new("sh");
+    failing
+        .args(["-c", script])
+        .arg(directory.join("other/exit"));
+    assert_eq!(failing.status().unwrap().code(), Some(3));
+    until_uploaded(&world, "out/other/exit", "failed\n");
+    until_uploaded(&world, "out/train.log", "half\n");
+    world.until_status("model.bin: it is unfinished");
+    world
+        .dataset(&["wait", "/out/step-1"])
+        .expect_error(1, &["step-1/shard", "unfinished"]);
+    for key in ["out/model.bin", "out/step-1/shard", "out/step-1/.metadata"] {
+        assert_eq!(world.text(key), None, "{key}");
+    }
+    // Outside of a checkpoint, an unfinished file holds up no other one.
+    fs::remove_dir_all(directory.join("step-1")).unwrap();
+    until_uploaded(&world, "out/again", "whole\n");
+    assert_eq!(world.text("out/model.bin"), None);
+    run::ok("touch", [directory.join("model.bin")]);
+    world.dataset(&["wait", "/out"]).expect_ok("wait");
+    assert_eq!(world.text("out/model.bin").as_deref(), Some("half\n"));
+}
