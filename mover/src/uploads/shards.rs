@@ -82,7 +82,7 @@ impl Uploads {
         let content = self.read(version, &layers, 0..version.length).await?;
         let named = names_in(&content);
         // The bytes may be those of a later version.
-        if self.check(version).await?.is_err() || named.is_empty() {
+        if self.check(key, version).await?.is_err() || named.is_empty() {
             return Ok(false);
         }
         old.retain(|(key, _)| !named.contains(&key.as_bytes()[directory.len()..]));
