@@ -324,6 +324,34 @@ fn a_file_that_comes_back_while_its_object_is_removed_is_uploaded_again() {
 
 /// Checks protocol DS26.
 #[test]
+fn a_file_that_comes_back_before_the_removal_is_noted_keeps_its_object() {
+    let world = World::new(&SMALL);
+    world.add(&["--upload"]);
+    let (inside, outside) = (world.path("a"), world.cluster.mount().join("a"));
+    fs::write(&inside, "1").unwrap();
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    let (seen, changes) = std::sync::mpsc::channel();
+    let (from, to) = (outside.clone(), inside.clone());
+    world.counts.disturb(move |request| {
+        // The mover probes the bucket after it has found the name missing, and before its note.
+        let is_probe = request.key.is_some_and(|it| it.contains(".penstock-probe"));
+        if is_probe && from.exists() {
+            fs::rename(&from, &to).unwrap();
+        }
+        if request.key == Some("a") && !request.method.is_safe() {
+            let _is_awaited = seen.send(request.method.clone()).is_ok();
+        }
+        Trouble::default()
+    });
+    fs::rename(&inside, &outside).unwrap();
+    let first = changes.recv_timeout(Duration::from_secs(60)).unwrap();
+    assert_eq!(first, http::Method::PUT);
+    world.dataset(&["wait", "/data"]).expect_ok("wait");
+    assert_eq!(world.text("a").as_deref(), Some("1"));
+}
+
+/// Checks protocol DS26.
+#[test]
 fn a_bucket_that_ignores_the_condition_of_a_delete_loses_objects_only_with_consent() {
     let world = World::new(&SMALL);
     world.bucket.put("a", "1", 1);

@@ -3,13 +3,16 @@
 //! This runs only while no file waits. So the new name of a renamed file, and the `latest` that no
 //! longer names an old checkpoint, are in the bucket first.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use common::env::Instant;
+use common::{collect::CollectTree as _, env::Instant};
 use futures::future::join_all;
 use types::{
     status::Status,
-    upload::{Upload, shortened},
+    upload::{Upload, UploadedFile, shortened},
     user::Identity,
 };
 
@@ -17,7 +20,8 @@ use super::{Uploads, send::Target};
 
 /// Objects that are removed at the same time.
 const AT_ONCE: usize = 64;
-/// After this time, the rest is left to the next look, so that new files do not wait.
+/// The notes of removals, and then the removals, each end after this time. The rest is left to the
+/// next look, so that new files do not wait.
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// An object without a file.
@@ -66,17 +70,9 @@ impl Uploads {
             note_failure(shown, &status);
             return Ok(());
         }
-        for page in due
-            .chunks(AT_ONCE)
-            .take_while(|_| client.env.now() < now + LIMIT)
-        {
-            // If a program brings such a file back, it must not count as uploaded.
-            let unmarked = page.iter().filter(|(_, file)| !file.is_sending);
-            let marks =
-                Vec::from_iter(unmarked.map(|(key, file)| (key.clone(), target.sending(file))));
-            if !marks.is_empty() {
-                self.note(target.upload, marks).await?;
-            }
+        self.announce_removals(target, &mut due).await?;
+        let end = client.env.now() + LIMIT;
+        for page in due.chunks(AT_ONCE).take_while(|_| client.env.now() < end) {
             let results = join_all(Vec::from_iter(
                 page.iter().map(|(key, file)| target.remove(key, file)),
             ))
@@ -97,6 +93,36 @@ impl Uploads {
                 self.note(target.upload, noted).await?;
             }
         }
+        Ok(())
+    }
+
+    /// Notes that these objects are being removed, and keeps in `due` only those whose files are
+    /// still missing afterwards. A file that has returned before the note has counted as uploaded,
+    /// so its object has to stay. One that returns later waits for a new upload.
+    async fn announce_removals(
+        &self,
+        target: &Target<'_>,
+        due: &mut Vec<(String, UploadedFile)>,
+    ) -> Result<(), Status> {
+        let unmarked = due.iter().filter(|(_, file)| !file.is_sending);
+        let marks = Vec::from_iter(unmarked.map(|(key, file)| (key.clone(), target.sending(file))));
+        if marks.is_empty() {
+            return Ok(());
+        }
+        let client = &self.duty.client;
+        let end = client.env.now() + LIMIT;
+        for page in marks.chunks(AT_ONCE) {
+            if client.env.now() >= end {
+                break;
+            }
+            self.note(target.upload, page.to_vec()).await?;
+        }
+        let removed = client
+            .removed_files(&Identity::root(), target.upload.directory)
+            .await?;
+        let marked = removed.into_iter().filter(|(_, file)| file.is_sending);
+        let marked: BTreeSet<String> = marked.map(|(key, _)| key).collect_tree();
+        due.retain(|(key, _)| marked.contains(key));
         Ok(())
     }
 }
