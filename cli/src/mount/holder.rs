@@ -66,6 +66,9 @@ use crate::{
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How often the holder looks whether a process has ended that it has killed.
 const KILL_TIME: Duration = Duration::from_millis(1);
+/// How long the threads of a serving process may take to end after an unmount. Before an unmount,
+/// the holder waits only for `LOOK_EVERY`, because programs wait too.
+const EXIT_LIMIT: Duration = Duration::from_secs(2);
 /// How long a new program may take until it serves.
 const TRIAL_LIMIT: Duration = Duration::from_secs(60);
 /// How long a new program may take until it serves, if another holder can continue. After 20 s, the
@@ -124,6 +127,15 @@ enum End {
     Replaced(Request),
     /// It was killed, because other holders continue.
     Left(Outcome),
+}
+
+impl End {
+    fn of(status: ExitStatus) -> Self {
+        match status.code() {
+            Some(code) if code != PANICKED => Self::Exited(status),
+            _ => Self::Died(status.to_string()),
+        }
+    }
 }
 
 /// Why a holder does not serve any more.
@@ -375,10 +387,7 @@ impl<'a> MountHolder<'a> {
                 status = serving.child.wait() => {
                     let status = status.context("wait for the serving process")?;
                     self.drain(serving).await;
-                    return Ok(match status.code() {
-                        Some(code) if code != PANICKED => End::Exited(status),
-                        _ => End::Died(status.to_string()),
-                    });
+                    return Ok(End::of(status));
                 }
                 ended = &mut self.asked, if !self.was_asked => {
                     ended.context("listen for SIGTERM and SIGINT")?;
@@ -416,13 +425,28 @@ impl<'a> MountHolder<'a> {
                         return Ok(End::Died(String::from("the next one cannot reach the cluster")));
                     }
                     if is_dying(serving.pid) {
-                        self.drain(serving).await;
-                        let how = "killed; some of its threads wait for the kernel";
-                        return Ok(End::Died(how.to_owned()));
+                        return self.wait_for_dying(serving).await;
                     }
                 }
             }
         }
+    }
+
+    /// Finds out how a process has ended whose main thread is gone. One that exits in order also
+    /// looks like a killed one, until the kernel has ended its other threads.
+    async fn wait_for_dying(&mut self, serving: &mut Serving) -> anyhow::Result<End> {
+        let limit = if self.is_released() {
+            EXIT_LIMIT
+        } else {
+            LOOK_EVERY
+        };
+        let ended = self.env.timeout(limit, serving.child.wait()).await;
+        self.drain(serving).await;
+        let Ok(status) = ended else {
+            let how = "killed; some of its threads wait for the kernel";
+            return Ok(End::Died(how.to_owned()));
+        };
+        Ok(End::of(status.context("wait for the serving process")?))
     }
 
     async fn has_followers(&self) -> bool {
