@@ -298,14 +298,13 @@ impl Namespace {
         // The numbers come from the network, so the sum must not overflow.
         let free = disks.map(free_space::of_disk).fold(0, u64::saturating_add);
         let routing = self.cluster.routing();
-        let (full_chains, filling_chains) = free_space::full_chains(&routing, &space);
         Ok(StatFsReply {
             capacity_bytes: space.capacity_bytes / replicas,
             free_bytes: free / replicas,
             available_bytes: self.picker.available(&routing, &space).min(free / replicas),
             inode_count: counted.inode_count,
-            full_chains,
-            filling_chains,
+            full_chains: free_space::full_chains(&routing, &space),
+            filling_chains: routing.chains.keys().copied().collect(),
         })
     }
 

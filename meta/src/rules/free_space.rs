@@ -16,16 +16,12 @@ use types::{
 /// A disk is nearly full if it has less free space than one percent and this. It is what the
 /// buffers of four clients hold.
 const SPACE_MIN: u64 = 1 << 30;
-/// A disk could be full within seconds if it has less free space than this, or than a sixteenth of
-/// its capacity. Clients learn the free space every few seconds.
-const ROOM_MIN: u64 = 8 << 30;
 
 /// The space of a chain: that of its fullest disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChainSpace {
     pub(crate) free_bytes: u64,
     is_nearly_full: bool,
-    is_filling: bool,
 }
 
 /// The bytes that new chunks can use on a disk.
@@ -46,11 +42,9 @@ pub(crate) fn of_chains(
             // A small disk has at least a quarter of its space in use before it counts as nearly
             // full.
             let least = (disk.capacity_bytes / 100 + SPACE_MIN).min(disk.capacity_bytes / 4 * 3);
-            let is_nearly_full = free_bytes < least;
             let space = ChainSpace {
                 free_bytes,
-                is_nearly_full,
-                is_filling: is_nearly_full || free_bytes < ROOM_MIN.max(disk.capacity_bytes / 16),
+                is_nearly_full: free_bytes < least,
             };
             ((disk.node, disk.disk), space)
         })
@@ -58,17 +52,11 @@ pub(crate) fn of_chains(
     let chains = routing.chains.values().filter_map(|chain| {
         let targets = chain.targets.iter();
         let targets = targets.filter_map(|target| routing.targets.get(&target.id));
-        let spaces: Vec<_> = targets
-            .filter_map(|target| free.get(&(target.node, target.disk)))
-            .collect();
-        let is_complete = spaces.len() == chain.targets.len();
-        let fullest = spaces.into_iter().copied().reduce(|one, other| ChainSpace {
+        let spaces = targets.filter_map(|target| free.get(&(target.node, target.disk)));
+        let fullest = spaces.copied().reduce(|one, other| ChainSpace {
             free_bytes: one.free_bytes.min(other.free_bytes),
             is_nearly_full: one.is_nearly_full || other.is_nearly_full,
-            is_filling: one.is_filling || other.is_filling,
-        });
-        let mut fullest = fullest?;
-        fullest.is_filling |= !is_complete;
+        })?;
         Some((chain.id, fullest))
     });
     chains.collect()
@@ -125,24 +113,11 @@ fn striped(mut free: Vec<u64>, stripe: u32) -> u64 {
     u64::try_from(limits.min().unwrap_or(0)).unwrap_or(u64::MAX)
 }
 
-/// `StatFsReply::full_chains` and `StatFsReply::filling_chains`.
-pub(crate) fn full_chains(
-    routing: &RoutingInfo,
-    space: &SpaceReply,
-) -> (Vec<ChainId>, Vec<ChainId>) {
-    let known = of_chains(routing, space);
-    // If the space of a chain is not known, it may be full soon.
-    let those = |is_so: fn(Option<&ChainSpace>) -> bool| {
-        let chains = routing.chains.keys();
-        chains
-            .filter(|chain| is_so(known.get(chain)))
-            .copied()
-            .collect()
-    };
-    (
-        those(|space| space.is_some_and(|space| space.is_nearly_full)),
-        those(|space| space.is_none_or(|space| space.is_filling)),
-    )
+/// The chains that may soon refuse new chunks, for `StatFsReply::full_chains`.
+pub(crate) fn full_chains(routing: &RoutingInfo, space: &SpaceReply) -> Vec<ChainId> {
+    let known = of_chains(routing, space).into_iter();
+    let full = known.filter(|(_, space)| space.is_nearly_full);
+    full.map(|(chain, _)| chain).collect()
 }
 
 /// The disks of a chain table.

@@ -122,6 +122,7 @@ pub struct StatFsReply {
     pub inode_count: u64,
     /// Chains that may soon refuse new chunks, because one of their disks is nearly full.
     pub full_chains: Vec<ChainId>,
-    /// Chains with a disk that could be full within seconds. They include `full_chains`.
+    /// All chains. Only clients of 0.3.0 read this: their `close` waits for the data on these
+    /// chains, also if they still have a write lease of an old server.
     pub filling_chains: Vec<ChainId>,
 }
