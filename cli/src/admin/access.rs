@@ -50,6 +50,8 @@ pub(crate) enum AccessVerb {
     /// Make a key for an operator who has lost the only one. This needs the files of a manager.
     Recover(AccessRecoverArgs),
     /// Remove a process or person. Returns when no server accepts its key any more.
+    #[command(after_help = "\
+WARNING: a mount whose key is removed LOSES what its programs have written and not synced. Unmount it first.")]
     Remove {
         /// The name; see `penstock admin access list`.
         name: String,

@@ -95,6 +95,8 @@ Example:
 
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
+WARNING: all changes of names and attributes since the backup are LOST, and so are all newer files.
+
 Use this to go back to a backup, or when the namespace is lost. Run it on the machine of the new metadata
 server. All metadata servers and mounts must be stopped; managers and storage nodes must be running.
 

@@ -171,6 +171,7 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
 #[command(after_help = "\
 In a fileset with a trash, removed and replaced files are kept for some time. Root turns it on with
 `penstock fileset set DIRECTORY --trash 3d`. Paths are those of a mount.
+The oldest files are deleted early if a disk is more than 90 % full, or if the trash exceeds a quota.
 
 Examples:
   penstock trash list /mnt/home/ann
