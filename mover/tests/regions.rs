@@ -330,20 +330,24 @@ fn a_file_that_comes_back_before_the_removal_is_noted_keeps_its_object() {
     let (inside, outside) = (world.path("a"), world.cluster.mount().join("a"));
     fs::write(&inside, "1").unwrap();
     world.dataset(&["wait", "/data"]).expect_ok("wait");
-    let (seen, changes) = std::sync::mpsc::channel();
-    let (from, to) = (outside.clone(), inside.clone());
+    let (probed, probes) = std::sync::mpsc::channel();
+    let (changed, changes) = std::sync::mpsc::channel();
     world.counts.disturb(move |request| {
+        if request.key == Some("a") && !request.method.is_safe() {
+            let _is_awaited = changed.send(request.method.clone()).is_ok();
+        }
         // The mover probes the bucket after it has found the name missing, and before its note.
         let is_probe = request.key.is_some_and(|it| it.contains(".penstock-probe"));
-        if is_probe && from.exists() {
-            fs::rename(&from, &to).unwrap();
+        let is_held = is_probe && probed.send(()).is_ok();
+        Trouble {
+            delay: Duration::from_secs(2 * u64::from(is_held)),
+            ..Trouble::default()
         }
-        if request.key == Some("a") && !request.method.is_safe() {
-            let _is_awaited = seen.send(request.method.clone()).is_ok();
-        }
-        Trouble::default()
     });
     fs::rename(&inside, &outside).unwrap();
+    probes.recv_timeout(Duration::from_secs(60)).unwrap();
+    fs::rename(&outside, &inside).unwrap();
+    drop(probes);
     let first = changes.recv_timeout(Duration::from_secs(60)).unwrap();
     assert_eq!(first, http::Method::PUT);
     world.dataset(&["wait", "/data"]).expect_ok("wait");
