@@ -171,6 +171,23 @@ fn router(storage: StorageClient, fetches: Arc<Fetches>, tasks: Arc<Tasks>) -> R
     Router::new().merge(encode).merge(fetch).merge(run_task)
 }
 
+fn uploads(
+    config: &MoverConfig,
+    duty: Duty,
+    files: Arc<Files>,
+    memory: Arc<Memory>,
+) -> Result<Uploads, StartError> {
+    Ok(Uploads {
+        duty,
+        files,
+        memory,
+        after_s: config.upload_after_s,
+        logs: config.log_patterns()?,
+        logs_s: config.upload_logs_s,
+        markers: config.upload_markers.clone(),
+    })
+}
+
 async fn start(
     config: &MoverConfig,
     client: &Client,
@@ -227,17 +244,8 @@ async fn start(
     starting.spawn("heartbeat", heartbeats);
     starting.report(Reports::new(node, NodeKind::Mover, mgmtd.clone()));
     starting.start(Evictor::new(&duty, &space, &uses, config.evict_after_s));
-    let tools = Uploads {
-        duty,
-        files,
-        memory,
-        after_s: config.upload_after_s,
-        logs: config.log_patterns()?,
-        logs_s: config.upload_logs_s,
-        markers: config.upload_markers.clone(),
-    };
     starting.start(UploadWorker {
-        tools,
+        tools: uploads(config, duty, files, memory)?,
         jobs: Jobs::default(),
         states: BTreeMap::new(),
     });
