@@ -3,6 +3,8 @@
 //!
 //! Nothing here asks for a stack. The caller does that after an error that `is_outdated`.
 
+mod holes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::{Range, RangeInclusive},
@@ -376,41 +378,6 @@ impl StorageClient {
             Err(status) if status.code != StatusCode::ChunkChanged => Err(status),
             _ => Ok(()),
         }
-    }
-
-    /// Makes whole chunks read as zeros. Those that a frozen layer may have become empty chunks of
-    /// the top.
-    ///
-    /// # Errors
-    /// As `remove_chunks`.
-    pub async fn punch_layers(
-        &self,
-        layers: &Layers,
-        indices: RangeInclusive<u32>,
-    ) -> Result<(), Status> {
-        self.use_layers(layers)?;
-        let (Some(inode), layout) = (layers.stack.top, &layers.layout) else {
-            return Ok(());
-        };
-        let (mut first, last) = indices.into_inner();
-        while first <= last && layers.frozen_bytes(first) > 0 {
-            let page = (first..=last)
-                .take(1024)
-                .take_while(|index| layers.frozen_bytes(*index) > 0);
-            for update in [Update::Extend { length: 0 }, Update::Truncate { length: 0 }] {
-                let changes = page
-                    .clone()
-                    .map(|index| (ChunkId { inode, index }, update, Guard::None));
-                self.shared
-                    .change(layout, changes.collect(), self.deadline())
-                    .await?;
-            }
-            first = page.last().unwrap_or(first) + 1;
-        }
-        if first <= last {
-            self.remove_chunks(inode, layout, first..=last).await?;
-        }
-        Ok(())
     }
 
     /// Sends an update that changes nothing to each chain of these chunks.

@@ -2,6 +2,7 @@
 
 mod batches;
 mod hedging;
+mod holes;
 mod hostile;
 mod outage;
 

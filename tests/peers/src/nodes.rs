@@ -50,6 +50,8 @@ pub struct Disk {
     /// The number of updates or ranges in each request.
     pub update_requests: Vec<usize>,
     pub read_requests: Vec<(NodeId, usize)>,
+    /// The number of requests that have listed the chunks of a file.
+    pub listings: usize,
     /// The age that each request with updates has stated.
     pub update_ages_s: Vec<u32>,
     /// How long a node waits before it reads.
@@ -257,6 +259,7 @@ async fn list(
 ) -> Result<QueryChunksReply, Status> {
     let fault = {
         let mut disk = disk.lock();
+        disk.listings += 1;
         disk.faults.get_mut(&node).and_then(VecDeque::pop_front)
     };
     if let Some(Fault::LoseReply) = fault {

@@ -3,6 +3,7 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use client::Layers;
 use common::buf::Payload;
 use futures::future::BoxFuture;
 use types::{
@@ -178,10 +179,7 @@ impl FileSystem {
         loop {
             let top = self.ctx.top_of(file, failed.as_ref()).await?;
             let removed = match &top.layers {
-                Some(layers) => storage
-                    .punch_layers(layers, chunks.clone())
-                    .await
-                    .map(|()| 0),
+                Some(layers) => self.punch_layers(file, layers, &chunks).await.map(|()| 0),
                 None => {
                     storage
                         .remove_chunks(top.id, top.layout(), chunks.clone())
@@ -202,6 +200,27 @@ impl FileSystem {
                 return removed;
             }
         }
+    }
+
+    /// Punches whole chunks of a file with layers.
+    ///
+    /// # Errors
+    /// `LayerGone` if the file has lost one of the frozen layers meanwhile. The collector may then
+    /// have removed chunks before they were listed, which the layer of a merge still shows.
+    async fn punch_layers(
+        &self,
+        file: &OpenFile,
+        layers: &Layers,
+        chunks: &RangeInclusive<u32>,
+    ) -> Result<(), Status> {
+        let storage = self.ctx.storage()?;
+        storage.punch_layers(layers, chunks.clone()).await?;
+        let now = self.ctx.fetch(&Identity::of_client(), file).await?.stack();
+        if layers.stack().frozen.iter().all(|it| now.has(it.id)) {
+            return Ok(());
+        }
+        let message = "the layers of the file were merged while a hole was punched";
+        Err(Status::new(StatusCode::LayerGone, message))
     }
 }
 

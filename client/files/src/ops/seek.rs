@@ -73,23 +73,17 @@ impl FileSystem {
             let (first, last) = (index(layout, offset)?, index(layout, length - 1)?);
             let start = |index: u32| (u64::from(index) * u64::from(layout.chunk_size)).max(offset);
             if let Some(layers) = Layers::of(&file).filter(|_| file.has_layers()) {
-                let lengths = storage.visible_lengths(&layers).await?;
+                let found = match target {
+                    SeekTarget::Data => storage.next_data_in(&layers, first..=last).await?,
+                    SeekTarget::Hole => storage.next_hole_in(&layers, first..=last).await?,
+                };
                 // The chunks of a layer that the file has lost meanwhile are missing. Data is
                 // always a right answer.
                 let is_same = layers.is_of(&self.existing(identity, inode).await?);
-                let has_data = |index: &u32| lengths.get(index).is_some_and(|length| *length > 0);
                 return Ok(match target {
-                    SeekTarget::Data if is_same => lengths
-                        .range(first..=last)
-                        .find(|(_, length)| **length > 0)
-                        .map(|(index, _)| start(*index)),
+                    SeekTarget::Data if is_same => found.map(start),
                     SeekTarget::Data => Some(offset),
-                    SeekTarget::Hole => Some(
-                        (first..=last)
-                            .find(|index| !has_data(index))
-                            .filter(|_| is_same)
-                            .map_or(length, start),
-                    ),
+                    SeekTarget::Hole => Some(found.filter(|_| is_same).map_or(length, start)),
                 });
             }
             // Chunks are also missing when the file was removed. Then the call fails, as a read
