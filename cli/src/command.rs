@@ -68,7 +68,7 @@ pub(crate) enum Command {
     Top(TopArgs),
     /// Keep a directory as it is now, compare it with that, and go back to it.
     Snapshot(SnapshotArgs),
-    /// Copy a file or a directory at once, without using space.
+    /// Copy a file or a directory without copying its data.
     Clone(CloneArgs),
     /// List removed files, and bring them back.
     Trash(TrashArgs),

@@ -148,7 +148,7 @@ fn report(is_json: bool, value: &serde_json::Value, line: &str) -> anyhow::Resul
 pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
     let (source, destination) = (resolve(&args.source)?, resolve(&args.destination)?);
     let options = CloneOptions {
-        is_full: args.full,
+        is_lazy: args.lazy,
         owner: args.owner,
     };
     let (filesets, names) = (connect(env), common::sync::Mutex::new(None));
@@ -177,7 +177,7 @@ pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
             ));
         }
         if names.lock().is_none() {
-            note = "; hard links become separate files in it, unless you use --full";
+            note = "; it is lazy, so each hard link becomes a file of its own";
         }
     }
     let (source, destination) = (source.to_string_lossy(), destination.to_string_lossy());

@@ -1,6 +1,7 @@
 //! Filesets, snapshots, clones and the trash (protocol VO, SN, CL and TS).
 
 mod batches;
+mod clones;
 mod combinations;
 mod mistakes;
 mod model;
@@ -10,6 +11,7 @@ mod quotas;
 mod real;
 mod restores;
 mod returns;
+mod sparse;
 mod views;
 mod walks;
 
@@ -331,7 +333,7 @@ async fn layers_are_merged_and_free_their_space_when_their_snapshots_are_gone() 
 
 /// Checks protocol CL1.
 #[tokio::test(start_paused = true)]
-async fn ten_thousand_unused_clones_take_less_than_ten_megabytes() {
+async fn ten_thousand_unused_lazy_clones_take_less_than_ten_megabytes() {
     let (real, count) = (lab().await, 200);
     let bytes = async || {
         scan(&*real.world.kv, b"")
@@ -346,7 +348,7 @@ async fn ten_thousand_unused_clones_take_less_than_ten_megabytes() {
             .clone(
                 Path::new(LAB),
                 Path::new(&format!("/{number}")),
-                CloneOptions::default(),
+                clones::LAZY,
                 drop,
             )
             .await

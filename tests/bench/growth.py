@@ -48,7 +48,7 @@ def namespace(files=5_000_000):
         cluster.dev("kill", "meta-2")
         put_many(top / "0", 10_000, 0)
         for number in range(1, parts):
-            penstock("clone", "--full", top / "0", top / str(number))
+            penstock("clone", top / "0", top / str(number))
         cluster.dev("down")
         size = int(run("du", "-sB1", cluster.dir / "meta-1/data/kv").split()[0])
         cluster.restart(meta={"embedded.cache_bytes": size // 100})

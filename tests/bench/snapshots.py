@@ -28,7 +28,7 @@ def make_tree(top, files, per_directory):
         (top / f"part/{number // per_directory}").mkdir(parents=True, exist_ok=True)
         (top / f"part/{number // per_directory}/{number}").write_text("data")
     for number in range(1, files // 1000):
-        run(PROGRAM, "clone", "--full", top / "part", top / str(number))
+        run(PROGRAM, "clone", top / "part", top / str(number))
 
 
 def copies(cluster, files):
@@ -75,7 +75,7 @@ def large(mount, files):
         print(f"{what}: {statistics.median(times) * 1000:.0f} ms, at most {max(times) * 1000:.0f} ms")
 
     median("another snapshot", lambda number: ["snapshot", "create", top, f"idle-{number}"])
-    median("a clone", lambda number: ["clone", top, mount / f"clone-{number}"])
+    median("a lazy clone", lambda number: ["clone", "--lazy", top, mount / f"clone-{number}"])
     resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
     writers = [os.open(top / f"written-{number}", os.O_WRONLY | os.O_CREAT | os.O_APPEND) for number in range(1000)]
 
@@ -120,4 +120,4 @@ with Cluster("--storage", 3, "--replicas", 3, "--trusted-network") as cluster:
     elif sys.argv[1] == "copies":
         copies(cluster, int((sys.argv[2:] or [100_000])[0]))
     else:
-        workspace(Path.cwd(), [(cluster.mount, f"{PROGRAM} clone"), *(it.split("=", 1) for it in sys.argv[2:])])
+        workspace(Path.cwd(), [(cluster.mount, f"{PROGRAM} clone --lazy"), *(it.split("=", 1) for it in sys.argv[2:])])

@@ -137,8 +137,8 @@ fn parse_destination(text: &str) -> Result<String, &'static str> {
 
 #[derive(Debug, ClapArgs)]
 #[command(after_help = "\
-A clone can be changed like a copy, but shares all data with its source until then. Its directories are filled at
-their first use. The clone of a user in a quota is always a full one. Paths are those of a mount.
+A clone can be changed like a copy, but shares all data with its source until then.
+It keeps hard links, and gets its name when it is complete. Paths are those of a mount.
 
 Examples:
   penstock clone /mnt/base /mnt/agents/17
@@ -149,9 +149,12 @@ pub(crate) struct CloneArgs {
     pub(super) source: PathBuf,
     /// The path of the clone. It must not exist.
     pub(super) destination: PathBuf,
-    /// Fill all directories now instead of at their first use. This keeps hard links together.
+    /// Return at once, and fill each directory at its first use. Each hard link becomes a separate file.
     #[arg(long)]
-    pub(super) full: bool,
+    pub(super) lazy: bool,
+    /// The default. Scripts for release 0.3.0 pass it.
+    #[arg(long = "full", hide = true, conflicts_with = "lazy")]
+    _full: bool,
     /// Give all files to this user and group, as numbers. Only root can do this.
     #[arg(long, value_name = "UID:GID", value_parser = parse_owner)]
     pub(super) owner: Option<(u32, u32)>,

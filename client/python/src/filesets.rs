@@ -158,11 +158,11 @@ impl Filesets {
         py: Python<'_>,
         source: &[u8],
         destination: &[u8],
-        full: bool,
+        lazy: bool,
         owner: Option<(u32, u32)>,
     ) -> PyResult<()> {
         let options = CloneOptions {
-            is_full: full,
+            is_lazy: lazy,
             owner,
         };
         self.run(py, destination, async |it, path| {

@@ -21,8 +21,9 @@ use super::{FilesetRequest, Filesets, split};
 /// How to clone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CloneOptions {
-    /// Fills all directories before the clone gets its name, and keeps hard links together.
-    pub is_full: bool,
+    /// Returns at once, and fills each directory at its first use. Then each hard link becomes a
+    /// file of its own, and quotas count the entries only from that use on.
+    pub is_lazy: bool,
     /// The user and the group that get all files. Only root can set them.
     pub owner: Option<(u32, u32)>,
 }
@@ -127,8 +128,8 @@ impl Filesets {
     }
 
     /// Makes `destination` a clone of a file or a directory, which can be in a snapshot. A
-    /// directory outside of snapshots becomes a fileset. `progress` gets the number of names that a
-    /// full clone has so far.
+    /// directory outside of snapshots becomes a fileset. `progress` gets the number of files that
+    /// the clone has so far, unless it is a lazy one.
     ///
     /// # Errors
     /// `Exists`, `NotFound`, `AccessDenied`; `NotPermitted` unless the caller owns a directory that
@@ -144,7 +145,7 @@ impl Filesets {
         let request = CloneRequest {
             name,
             source: InodeId(0),
-            is_full: options.is_full,
+            is_full: !options.is_lazy,
             owner: options.owner,
         };
         let provided = self.provide(source).await;

@@ -144,25 +144,24 @@ impl Claims {
             label,
             note: parameters.note(),
         };
-        let claim = match source {
-            // The source may be gone when a call is repeated.
-            Some(source)
-                if call
-                    .ask::<FindInnerTree>(&named(request.parent, name))
+        // The source may be gone when a call is repeated.
+        if let Some(source) = source
+            && call
+                .ask::<FindInnerTree>(&named(request.parent, name))
+                .await?
+                .is_none()
+        {
+            let (source, tree) = (
+                call.find(&source)
                     .await?
-                    .is_none() =>
-            {
-                let (source, tree) = (
-                    call.find(&source)
-                        .await?
-                        .ok_or_else(|| source.not_found())?,
-                    request.clone(),
-                );
-                call.ask::<ProvideClone>(&ProvideCloneRequest { tree, source })
-                    .await?
-            }
-            _ => call.ask::<ProvideTree>(&request).await?,
-        };
+                    .ok_or_else(|| source.not_found())?,
+                request.clone(),
+            );
+            call.ask::<ProvideClone>(&ProvideCloneRequest { tree, source })
+                .await?;
+        }
+        // This fills a clone. If that takes too long, the next call of Kubernetes continues.
+        let claim = call.ask::<ProvideTree>(&request).await?;
         // A claim that exists with other parameters stays as it is.
         if let Some(table) = parameters.table.filter(|_| claim.note == request.note) {
             let what = Some(Destination {

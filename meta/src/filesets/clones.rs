@@ -124,7 +124,8 @@ async fn destination(
     Ok(directory)
 }
 
-/// Whether a snapshot above a directory is waiting for its lazy clones (protocol HI5).
+/// Whether a snapshot above a directory is waiting for its lazy clones (protocol HI5), or its claim
+/// is being filled. A lazy clone would share the hard links of that claim.
 async fn is_filling(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -135,7 +136,7 @@ async fn is_filling(
             return Ok(true);
         }
     }
-    Ok(false)
+    Ok(cloning::unfilled_claim(txn, directory).await?.is_some())
 }
 
 /// The attributes and the origin for a clone of a directory. One that is not in a snapshot gets a
@@ -292,12 +293,13 @@ impl Operation for ContinueClone {
         let found = found
             .filter(|it| it.parent == request.directory && it.creator == ctx.identity().author());
         let mut state = found.ok_or(MetaError::Stale { inode: id })?;
+        let unfilled = cloning::list_unfilled(txn, id, fill::DIRECTORIES_AT_ONCE).await?;
         let mut is_done = gives_up;
         if gives_up {
             let top = store::inode::require(txn, id, ReadMode::Serializable).await?;
             naming::detach(txn, ctx, top);
-        } else if let Some(directory) = cloning::next_unfilled(txn, id).await? {
-            let added = fill::step(txn, ctx, directory).await?;
+        } else if !unfilled.is_empty() {
+            let added = fill::step(txn, ctx, &unfilled).await?;
             let top = store::inode::require(txn, id, ReadMode::Snapshot).await?;
             counting::check_quota(txn, ctx, &top, added).await?;
             state.names += added.files;
@@ -385,6 +387,7 @@ impl Operation for ProvideClone {
             });
         }
         work::note_unfilled(txn, &top);
+        cloning::set_part(txn, top.id, Part::Claim, top.id, Some(b""));
         references::add_all(txn, &top, ReferenceHolder::present(top.id));
         store::inode::store(txn, &top);
         Ok(made)

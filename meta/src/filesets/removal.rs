@@ -253,6 +253,10 @@ async fn release(
     }
     if let Some(id) = inode.rare.top_of {
         membership::end(txn, ctx, id).await?;
+        if inode.is_top_of_tree() {
+            // It may be a claim that was never filled completely.
+            store::filesets::cloning::clear(txn, inode.id);
+        }
     }
     if let Some(top) = &inode.rare.snapshot {
         slots::release(txn, inode.id).await?;

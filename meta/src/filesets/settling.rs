@@ -78,7 +78,7 @@ impl Namespace {
                 {
                     return Err(MetaError::Stale { inode: directory });
                 }
-                fill::step(txn, ctx, directory).await.map(drop)
+                fill::step(txn, ctx, &[directory]).await.map(drop)
             })
         })
         .await
@@ -380,7 +380,9 @@ async fn fill_next(
     let until_ns = tasks::next(ctx.now_ns + PAUSE_MAX.as_secs() * 1_000_000_000, PAUSE);
     fileset::change_state(txn, id, |it| it.filling_until_ns = until_ns).await?;
     match store::inode::load_unsaved(txn, directory, ReadMode::Serializable).await? {
-        Some(it) if view::check_filled(&it).is_err() => _ = fill::step(txn, ctx, directory).await?,
+        Some(it) if view::check_filled(&it).is_err() => {
+            _ = fill::step(txn, ctx, &[directory]).await?
+        }
         _ => work::clear(txn, id, Work::Fill, directory),
     }
     Ok(true)

@@ -126,6 +126,7 @@ pub struct MemChunks {
     clock: Mutex<u32>,
     markers: Mutex<BTreeMap<InodeId, Marker>>,
     broken: Mutex<bool>,
+    calls: Mutex<u64>,
     held: Mutex<Option<(Step, Arc<Held>)>>,
 }
 
@@ -218,6 +219,11 @@ impl MemChunks {
         self.chunks.lock().len()
     }
 
+    /// How many calls there were.
+    pub fn call_count(&self) -> u64 {
+        *self.calls.lock()
+    }
+
     /// Makes every call fail from now on, or succeed again.
     pub fn set_broken(&self, broken: bool) {
         *self.broken.lock() = broken;
@@ -239,6 +245,7 @@ impl MemChunks {
     }
 
     fn check(&self) -> Result<(), Status> {
+        *self.calls.lock() += 1;
         if *self.broken.lock() {
             return Err(Status::new(StatusCode::Unreachable, "storage is away"));
         }

@@ -79,12 +79,8 @@ async fn run_commands(real: &Real, attribute_bytes: usize) {
             .is_empty()
     );
     ended("snapshot restore", 2 * NAMES);
-    let options = CloneOptions {
-        is_full: true,
-        owner: None,
-    };
     filesets
-        .clone(top, Path::new("/copy"), options, drop)
+        .clone(top, Path::new("/copy"), CloneOptions::default(), drop)
         .await
         .unwrap();
     ended("clone", NAMES);

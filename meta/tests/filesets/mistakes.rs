@@ -121,12 +121,13 @@ async fn late_update(real: Real) {
 /// The source of a clone is written after its snapshot is gone.
 async fn overwritten_source(real: Real) {
     write(&real, 1, 20).await;
-    let options = CloneOptions {
-        is_full: true,
-        owner: None,
-    };
     real.filesets()
-        .clone(Path::new(LAB), Path::new("/clone"), options, drop)
+        .clone(
+            Path::new(LAB),
+            Path::new("/clone"),
+            CloneOptions::default(),
+            drop,
+        )
         .await
         .unwrap();
     real.wait(DELAY).await;

@@ -336,7 +336,7 @@ impl Run {
         };
         eprintln!("clone {source} as {new}, full: {is_full}");
         let options = CloneOptions {
-            is_full,
+            is_lazy: !is_full,
             owner: None,
         };
         self.filesets

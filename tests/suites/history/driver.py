@@ -157,7 +157,10 @@ class User:
         name, clone, is_full = random.choice([None, *self.snapshots]), self.top / f"clone-{next(NUMBERS):06}", random.random() < 0.5
         source = self.work / ".snapshots" / name if name else self.work
         # In a quota, only root makes lazy clones.
-        self.command("clone", source, clone) if is_full else penstock("clone", MOUNTS[0] / source, MOUNTS[0] / clone)
+        if is_full:
+            self.command("clone", source, clone)
+        else:
+            penstock("clone", "--lazy", MOUNTS[0] / source, MOUNTS[0] / clone)
         run("cp", "-a", *["--no-preserve=links"] * (not is_full), self.snapshots.get(name, MODEL / self.work), MODEL / clone)
         for old in self.clones()[:-2]:
             self.in_both(lambda root: shutil.rmtree(root / old))

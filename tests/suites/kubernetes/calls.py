@@ -53,6 +53,7 @@ def test_claims_are_made_from_snapshots_and_from_other_claims(world):
     csi.create("base")
     (claims / "base/dir").mkdir()
     (claims / "base/dir/file").write_text("first")
+    os.link(claims / "base/dir/file", claims / "base/dir/link")
     taken = [csi.call("CreateSnapshot", name="one", source_volume_id="base").snapshot for _ in range(2)]
     assert taken[0] == taken[1] and taken[0].snapshot_id == "base@one" and taken[0].ready_to_use
     assert abs(taken[0].creation_time.seconds - time.time()) < 60
@@ -77,6 +78,7 @@ def test_claims_are_made_from_snapshots_and_from_other_claims(world):
         target = world.node.publish(name)
         assert (target / "dir/file").read_text() == content and os.listdir(target) == ["dir"]
         (target / "dir/file").write_text(name)
+        assert (target / "dir/link").read_text() == name
         assert os.statvfs(target).f_blocks * os.statvfs(target).f_frsize == 2 * GIB
         world.node.csi.unpublish(name, target)
         csi.delete(name)

@@ -28,7 +28,7 @@ def test_a_snapshot_is_read_compared_cloned_and_restored(client, directory, moun
     assert refused.value.errno == errno.EROFS
 
     client.clone(f"{base}/.snapshots/v1", f"{directory}/old", owner=(7, 8))
-    client.clone(base, f"{directory}/new", full=True)
+    client.clone(base, f"{directory}/new", lazy=True)
     assert [(mounted / name / "src/a").read_text() for name in ["old", "new"]] == ["one", "one more"]
     assert (mounted / "old/b").stat().st_uid == 7
 

@@ -180,6 +180,51 @@ fn a_file_is_copied_while_it_grows() {
     run_script(&Cluster::up(&SMALL), "copied_log.py");
 }
 
+/// Checks protocol CL6. An environment of uv or conda has many names for one file.
+#[test]
+fn a_clone_keeps_hard_links_and_is_counted_at_once() {
+    let cluster = Cluster::up(&SMALL);
+    let script = "mkdir -p team env/{a,b,c}; head -c 4M /dev/urandom > env/a/f; sync env/a/f
+        ln env/a/f env/b/f; ln env/a/f env/c/f; ln env/a/f outside";
+    shell(&cluster.mount(), script);
+    cluster
+        .command(&["fileset", "set", "/team", "--max-bytes", "6MiB"])
+        .expect_ok("fileset set");
+    shell(&cluster.mount(), "penstock clone env team/env");
+    // Before any program has used a directory of the clone.
+    let usage = cluster
+        .command(&["admin", "file", "usage", "/team", "--depth", "0", "--json"])
+        .expect_ok("file usage")
+        .stdout;
+    let usage: serde_json::Value = serde_json::from_str(&usage).expect("it prints JSON");
+    // Each of the three names counts for a third.
+    let bytes = usage[0]["bytes"].as_u64().expect("it counts bytes");
+    assert!(bytes.abs_diff(4 << 20) < 3, "{usage}");
+    let script = "test $(df -BM --output=used team | tail -1) = 4M
+        test $(du -sb team/env | cut -f1) = $(du -sb env | cut -f1)
+        test $(stat -c %h team/env/c/f) = 3; test team/env/a/f -ef team/env/b/f
+        echo new > team/env/a/f; grep -qx new team/env/c/f; test $(stat -c %s outside) = 4194304";
+    shell(&cluster.mount(), script);
+    check(&cluster);
+}
+
+/// Checks protocol LY12.
+#[test]
+fn the_clone_of_a_sparse_file_stores_chunks_only_for_its_data() {
+    let cluster = Cluster::up(&SMALL);
+    let script =
+        "truncate -s 200T image; echo data | dd of=image bs=1M seek=100M conv=notrunc,fsync";
+    shell(&cluster.mount(), script);
+    let before = check(&cluster);
+    let script = "penstock clone image clone; cp clone copy
+        fallocate --punch-hole --offset 0 --length 200T clone
+        start() { dd if=$1 bs=1M skip=100M count=1 | head -c 4 | tr -d '\\0' || true; }
+        test $(start image) = data; test $(start copy) = data; test -z $(start clone)";
+    shell(&cluster.mount(), script);
+    // The copy, the empty chunk of the clone, and the log of the namespace.
+    assert!(check(&cluster) <= before + 3);
+}
+
 #[test]
 fn a_full_quota_refuses_clones() {
     let cluster = Cluster::up(&SMALL);
@@ -187,9 +232,9 @@ fn a_full_quota_refuses_clones() {
     cluster
         .command(&["fileset", "set", "/team", "--max-bytes", "10MiB"])
         .expect_ok("fileset set");
-    let script = "cd team; mkdir base; head -c 8M /dev/zero > base/file; sync base/file; penstock clone base one; ls one";
+    let script = "cd team; mkdir base; head -c 8M /dev/zero > base/file; sync base/file; penstock clone --lazy base one; ls one";
     shell(&cluster.mount(), script);
-    for option in ["--full", "--json"] {
+    for option in ["--full", "--lazy", "--json"] {
         let (source, clone) = (
             cluster.mount().join("team/base"),
             cluster.mount().join("team/two"),
@@ -288,7 +333,7 @@ fn clones_outlive_their_source_and_all_space_comes_back() {
     let full = check(&cluster);
     shell(
         &mount,
-        "penstock snapshot create base v1; penstock clone base/.snapshots/v1 lazy; penstock clone --full base full; cp large copy",
+        "penstock snapshot create base v1; penstock clone --lazy base/.snapshots/v1 lazy; penstock clone base full; cp large copy",
     );
     assert!(check(&cluster) <= full + 1, "something was copied");
     shell(

@@ -96,14 +96,16 @@ class Filesets:
         source: "StrOrBytesPath",
         destination: "StrOrBytesPath",
         *,
-        full: bool = False,
+        lazy: bool = False,
         owner: tuple[int, int] | None = None,
+        full: bool = False,
     ) -> None:
-        """Copies a file, or a directory that you own, at once and without using space. The source can be in a snapshot.
+        """Copies a file, or a directory that you own, without copying its data. The source can be in a snapshot.
 
-        `full` fills all directories now, which keeps hard links together. Root can give all files to a user and group.
+        `lazy` returns at once, and fills each directory at its first use. Each hard link then becomes a separate file.
+        `full` overrides `lazy`. Root can give all files to a user and group.
         """
-        self._filesets.clone(_absolute(source), _absolute(destination), full, owner)
+        self._filesets.clone(_absolute(source), _absolute(destination), lazy and not full, owner)
 
     def set_trash(self, directory: "StrOrBytesPath", seconds: int) -> None:
         """Keeps what is removed below a directory for this time. 0 turns that off. Only root can do this."""

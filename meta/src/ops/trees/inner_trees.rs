@@ -20,12 +20,16 @@ use types::{
 };
 
 use crate::{
-    error::MetaError,
+    error::{MetaError, Need},
     filesets::{limits::setting, membership, policies, snapshots},
     operation::{Context, Operation},
     resolve,
     rules::permission::TREE_NOTE,
-    store::{self, limit},
+    store::{
+        self,
+        filesets::work::{self, Work},
+        limit,
+    },
 };
 
 /// The longest note. It is part of each reply.
@@ -48,6 +52,12 @@ impl Operation for ProvideTree {
     ) -> Result<InnerTree, MetaError> {
         let parent = request.parent;
         if let Some(top) = resolve::inner_tree(txn, ctx, parent, &request.name).await? {
+            // A claim is ready only when its clone is filled (protocol KU26).
+            if let Some(id) = top.rare.top_of
+                && work::has(txn, id, Work::Fill).await?
+            {
+                return Err(MetaError::Needs(Need::FillClones(id)));
+            }
             return describe(txn, top.id).await;
         }
         if request.note.len() > NOTE_BYTES_MAX {

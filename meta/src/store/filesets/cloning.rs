@@ -1,12 +1,12 @@
-//! Full clones that have no name yet, and the hard links in them
-//! (protocol CL6).
+//! Full clones that have no name yet, claims that are being filled, and the hard links in both
+//! (protocol CL6, KU26).
 //!
 //! - `CLON` + top -> `Cloning`.
 //! - `CLNP` + top + kind + inode id -> see `Part`.
 
 use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
-use types::{codec::Versioned, id::InodeId};
+use types::{codec::Versioned, id::InodeId, inode::Inode};
 
 use super::keys::{key_of, range_of, split};
 use crate::{
@@ -46,6 +46,9 @@ pub enum Part {
     /// A file of the snapshot that has several names. The value is the id of its copy,
     /// little-endian.
     Linked = 1,
+    /// The top itself, if it is a claim. A claim has its name while it is filled, so it has no
+    /// `Cloning`, and its directories are those of a lazy clone. The value is empty.
+    Claim = 2,
 }
 
 /// Removes all records of a top.
@@ -69,17 +72,30 @@ pub fn set_part(
     }
 }
 
-/// A directory of a clone that is not filled yet.
-pub async fn next_unfilled(
+/// The first directories of a full clone that are not filled yet.
+pub async fn list_unfilled(
     txn: &mut dyn Transaction,
     top: InodeId,
-) -> Result<Option<InodeId>, MetaError> {
+    limit: usize,
+) -> Result<Vec<InodeId>, MetaError> {
     let range = range_of(PARTS, &[top.0, Part::Unfilled as u64]);
-    let items = first(txn, range, 1, ReadMode::Serializable).await?;
+    let items = first(txn, range, limit, ReadMode::Serializable).await?;
     items
-        .first()
+        .iter()
         .map(|(key, _)| Ok(InodeId(split::<3>(key)?.0[2])))
-        .transpose()
+        .collect()
+}
+
+/// The top of the claim in which a directory lies, if that is a clone that is not filled yet.
+pub async fn unfilled_claim(
+    txn: &mut dyn Transaction,
+    directory: &Inode,
+) -> Result<Option<InodeId>, MetaError> {
+    let Some(top) = directory.tree else {
+        return Ok(None);
+    };
+    let key = key_of(PARTS, &[top.0, Part::Claim as u64, top.0]);
+    Ok(txn.get(&key, ReadMode::Serializable).await?.map(|_| top))
 }
 
 /// The copy of a file that has several names.

@@ -118,7 +118,7 @@ impl Snapshots {
         let (files, filesets) = (Vec::from_iter(files), self.filesets());
         let taken = if is_clone {
             let options = CloneOptions {
-                is_full: self.client().below(3) == 0,
+                is_lazy: self.client().below(3) != 0,
                 owner: None,
             };
             filesets

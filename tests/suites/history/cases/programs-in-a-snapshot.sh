@@ -3,7 +3,7 @@ up --storage 1 --meta 2
 mkdir -p lab/a/b "$T"/{other,upper,work,merged}; penstock mount "$T/other" --log-file "$T/other.log"
 head -c 8M /dev/urandom >"$T/large"; cp "$T/large" /bin/echo lab; echo one >lab/a/b/f; ln lab/a/b/f lab/link; ln -s a lab/symlink
 python3 -c 'import os; os.setxattr("lab/link", "user.a", b"1"); os.setxattr("lab/a", "user.b", b"2")'
-penstock clone lab/a lab/lazy | grep -e --full; penstock snapshot create lab one; same lab lab/.snapshots/one
+penstock clone --lazy lab/a lab/lazy | grep 'hard link'; penstock snapshot create lab one; same lab lab/.snapshots/one
 rsync -aHAX lab/.snapshots/one/ "$T/copy"; [ "$T/copy/link" -ef "$T/copy/a/b/f" ]
 echo two >lab/link; penstock snapshot create lab two; same "$T/copy" lab/.snapshots/one
 fails_with a/b/f diff -r lab/.snapshots/{one,two}

@@ -12,7 +12,7 @@ penstock admin file remove-tree lab/data
 penstock trash restore lab/data | grep 'restored 301 names'
 penstock admin file remove-tree /lab/data
 penstock snapshot restore lab one
-penstock clone --full lab copy
+penstock clone lab copy
 penstock snapshot remove lab two
 penstock trash empty lab
 [ "$STORE" != fdb ] || : >"$T/fdb/settings"
