@@ -33,19 +33,28 @@ use crate::errno;
 const FAILURE_LIMIT: Duration = Duration::from_secs(3600);
 /// How long the kernel may take from one request of a system call to the next one.
 const PAUSE_LIMIT: Duration = Duration::from_secs(2);
-/// The most threads with failures. Further ones replace those whose failures are the oldest.
+/// The most threads with failures. At this number, the older half is forgotten.
 const THREADS_MAX: usize = 16_384;
-/// How many files are kept after a failure. The kernel looks a name up twice if it leads to another
-/// inode than before, and a call can have two paths.
+/// How many lookups keep their files after a failure. The kernel looks a name up twice if it leads
+/// to another inode than before, and a call can have two paths.
 const FILES_KEPT: u32 = 4;
 
 /// The system calls that the kernel repeats. All threads in PID namespaces that this process does
 /// not see have the number 0.
 #[derive(Debug, Default)]
 pub(crate) struct Repeating {
-    /// For each thread: until when, and how many more files are kept.
-    failed: Mutex<BTreeMap<u32, (Instant, u32)>>,
+    failed: Mutex<BTreeMap<u32, Failed>>,
     kept: Mutex<BTreeMap<(u32, InodeId), Weak<HeldOpen>>>,
+}
+
+/// What is known of a thread after its failure.
+#[derive(Debug)]
+struct Failed {
+    until: Instant,
+    /// How many more lookups keep their files.
+    lookups: u32,
+    /// The directory and the name of the last such lookup, and its result.
+    last: Option<(InodeId, Vec<u8>, InodeId)>,
 }
 
 /// Keeps a file until the next request of the same system call can have arrived.
@@ -70,24 +79,39 @@ impl Repeating {
     fn add(&self, thread: u32, now: Instant) {
         let mut threads = self.failed.lock();
         if threads.len() >= THREADS_MAX {
-            let mut ends = Vec::from_iter(threads.values().map(|(until, _)| *until));
+            let mut ends = Vec::from_iter(threads.values().map(|it| it.until));
             let (_, middle, _) = ends.select_nth_unstable(THREADS_MAX / 2);
-            threads.retain(|_, (until, _)| until > middle);
+            threads.retain(|_, it| it.until > *middle);
         }
-        let (until, files) = threads.entry(thread).or_insert((now, 0));
-        (*until, *files) = (now + FAILURE_LIMIT, files.saturating_add(FILES_KEPT));
+        let left = threads.get(&thread).map_or(0, |it| it.lookups);
+        let failed = Failed {
+            until: now + FAILURE_LIMIT,
+            lookups: left.saturating_add(FILES_KEPT),
+            last: None,
+        };
+        threads.insert(thread, failed);
     }
 
     /// Whether the next lookup of a thread may belong to a repeated system call.
     pub(crate) fn has(&self, thread: u32, now: Instant) -> bool {
         let threads = self.failed.lock();
-        threads.get(&thread).is_some_and(|(until, _)| *until > now)
+        threads.get(&thread).is_some_and(|it| it.until > now)
     }
 
-    fn count_kept(&self, thread: u32) {
+    /// The kernel looks a name up again and again while other threads find other files under it. So
+    /// a lookup does not count if the name was replaced since the previous one.
+    fn count_lookup(&self, thread: u32, name: Name<'_>, found: InodeId) {
         let mut threads = self.failed.lock();
-        if let Some((until, files @ 2..)) = threads.remove(&thread) {
-            threads.insert(thread, (until, files - 1));
+        let Some(failed) = threads.get_mut(&thread) else {
+            return;
+        };
+        let last = (failed.last).replace((name.directory, name.name.to_vec(), found));
+        let is_replaced = last.is_some_and(|(directory, last, inode)| {
+            Name::new(directory, &last) == name && inode != found
+        });
+        failed.lookups -= u32::from(!is_replaced);
+        if failed.lookups == 0 {
+            threads.remove(&thread);
         }
     }
 }
@@ -101,7 +125,7 @@ impl Core {
         errno::of(operation, status)
     }
 
-    /// Keeps a file during a request, if the thread has just looked it up in a repeated system call.
+    /// Keeps a file during a request, if a repeated system call of the thread has found it.
     pub(crate) fn still_kept(&self, thread: u32, inode: InodeId) -> Option<KeptFile> {
         let file = self
             .repeating
@@ -129,7 +153,7 @@ impl Core {
                 Err(status) if status.code == StatusCode::Stale => continue,
                 confirmed => confirmed?,
             }
-            self.repeating.count_kept(thread);
+            self.repeating.count_lookup(thread, name, inode.id);
             let kept = KeptFile(self.env().clone(), Arc::new(kept));
             let mut all = self.repeating.kept.lock();
             all.retain(|_, it| it.strong_count() > 0);
@@ -157,8 +181,18 @@ mod tests {
         assert!(!repeating.has(8, now) && !repeating.has(7, now + FAILURE_LIMIT));
         for _ in 0..FILES_KEPT {
             assert!(repeating.has(7, now + FAILURE_LIMIT / 2));
-            repeating.count_kept(7);
+            repeating.count_lookup(7, Name::new(InodeId(1), b"latest"), InodeId(2));
         }
         assert!(!repeating.has(7, now));
+    }
+
+    #[test]
+    fn files_are_kept_for_as_long_as_each_lookup_finds_another_one() {
+        let (repeating, now) = (Repeating::default(), Env::real().now());
+        repeating.add(7, now);
+        for inode in 2..100 {
+            repeating.count_lookup(7, Name::new(InodeId(1), b"latest"), InodeId(inode));
+        }
+        assert!(repeating.has(7, now));
     }
 }
