@@ -4,7 +4,6 @@
 //! | modules | contents |
 //! | --- | --- |
 //! | `settings`, `membership` | makes filesets, and decides which ones an inode is in |
-//! | `former_data_sets` | adds the directories that release 0.3.0 has left out by mistake |
 //! | `policies`, `walk` | which policies combine, and the walk that applies one to existing files |
 //! | `naming` | applies all policies when an inode gets or loses a name |
 //! | `space` | bounds snapshots by quotas |
@@ -21,7 +20,6 @@ pub(crate) mod clones;
 pub(crate) mod copies;
 pub(crate) mod diff;
 pub(crate) mod fill;
-mod former_data_sets;
 pub(crate) mod freezer;
 pub mod keeper;
 pub mod limits;

@@ -1,5 +1,7 @@
 //! Which filesets an inode is in (protocol VO1 to VO3, VO5, TS5).
 
+mod former_data_sets;
+
 use async_trait::async_trait;
 use common::env::Mistake;
 use kv::{ReadMode, Transaction};

@@ -7,8 +7,10 @@
 use kv::Kv as _;
 use types::fileset::Policy;
 
-use super::{freezer::TRANSACTION_TIME, membership};
-use crate::{error::MetaError, service::Namespace, store::filesets::inner};
+use crate::{
+    error::MetaError, filesets::freezer::TRANSACTION_TIME, service::Namespace,
+    store::filesets::inner,
+};
 
 /// The records that are read at once.
 const PAGE: usize = 1024;
@@ -25,7 +27,7 @@ impl Namespace {
                 inner::everywhere(&mut *self.kv.begin(), Policy::DataSet, last, PAGE).await?;
             for id in directories {
                 let joined = self.run_own(self.env.now() + TRANSACTION_TIME, move |txn, ctx| {
-                    Box::pin(membership::rejoin(txn, ctx, id))
+                    Box::pin(super::rejoin(txn, ctx, id))
                 });
                 match joined.await {
                     Err(error @ MetaError::TooManyFilesets { .. }) => {
