@@ -149,7 +149,8 @@ pub(crate) struct CloneArgs {
     pub(super) source: PathBuf,
     /// The path of the clone. It must not exist.
     pub(super) destination: PathBuf,
-    /// Return at once, and fill each directory at its first use. Each hard link becomes a separate file.
+    /// Return at once, and fill each directory at its first use. Each hard link becomes a
+    /// separate file.
     #[arg(long)]
     pub(super) lazy: bool,
     /// The default. Scripts for release 0.3.0 pass it.

@@ -1,6 +1,6 @@
 //! The ioctl for snapshots, clones and the trash. It must allow nothing that the program could not
-//! do with ordinary system calls. So the kernel checks such calls in the directory first (`checks`),
-//! and the mount table of the program says what is closed to it further down (`barriers`).
+//! do with ordinary system calls. So the kernel first checks such calls in the directory
+//! (`checks`), and the mount table of the program says what is closed further down (`barriers`).
 
 mod barriers;
 pub(super) mod checks;

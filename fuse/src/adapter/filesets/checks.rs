@@ -1,5 +1,5 @@
-//! Notes which system calls the kernel has allowed a thread in a directory, for its next ioctl there
-//! (protocol HI4). The calls use reserved names, and change nothing.
+//! Notes which system calls the kernel has allowed a thread in a directory, for its next ioctl
+//! there (protocol HI4). The calls use reserved names, and change nothing.
 
 use std::{
     collections::{BTreeMap, VecDeque},
