@@ -2,7 +2,10 @@
 //! reads and seals it. The client waits for any time, as on a hard mount, and each forwarded
 //! update can arrive again at any time. The head can die.
 
-use crate::{Model, Steps, step};
+use crate::{
+    search::{Model, Steps},
+    step,
+};
 
 pub const MISTAKES: [&str; 8] = [
     "never asks",
@@ -136,6 +139,7 @@ impl Forgetting {
 
 impl Model for Forgetting {
     type State = State;
+    type Step = &'static str;
 
     fn steps(&self, s: &State, out: &mut Steps<State>) {
         (0..4).for_each(|which| self.request(s, out, which));

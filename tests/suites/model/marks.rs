@@ -2,7 +2,10 @@
 //! reads them through other servers. Only the first of those is ever retired, and only its first
 //! mark is ever cleared.
 
-use super::*;
+use crate::{
+    search::{Model, Steps},
+    step,
+};
 
 pub const MISTAKES: [&str; 14] = [
     "grant without a mark",
@@ -423,6 +426,7 @@ impl Marks {
 
 impl Model for Marks {
     type State = State;
+    type Step = &'static str;
 
     fn steps(&self, s: &State, out: &mut Steps<State>) {
         self.changer(s, out);
