@@ -427,7 +427,7 @@ impl Takeover {
             self.ctx.client.meta.origins().note_taken(*last);
         }
         if run.kept.get(AppendRecord::DONE) > 0 {
-            file.state.apply(InodeState::doubt_length);
+            file.state.apply(InodeState::resume_append);
         }
         let loaded = self.load_run(&run);
         let bytes = loaded.as_ref().map_or(0, |bytes| bytes.len());

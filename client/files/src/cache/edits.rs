@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use types::{
     inode::Inode,
-    rpc::meta::{Edit, EditChange},
+    rpc::meta::{AttrChange, Edit, EditChange},
     user::Identity,
 };
 
@@ -36,6 +36,28 @@ impl Edits {
         for edit in &mut self.list {
             if let EditChange::Attributes(change) = &mut edit.change {
                 change.mtime = None;
+            }
+        }
+    }
+
+    /// Another client has changed the attributes from `before` to `now`, after these edits had
+    /// returned to their program. So an edit that is sent again must not set what has changed.
+    pub(crate) fn forget_replaced(&mut self, before: &Inode, now: &Inode) {
+        let keeps_mode = (before.mode, &before.acls) == (now.mode, &now.acls);
+        let (old, new) = (before.times, now.times);
+        for edit in &mut self.list {
+            match &mut edit.change {
+                EditChange::Attributes(change) => {
+                    change.mode.take_if(|_| !keeps_mode);
+                    change.uid.take_if(|_| before.uid != now.uid);
+                    change.gid.take_if(|_| before.gid != now.gid);
+                    change.atime.take_if(|_| old.atime_ns != new.atime_ns);
+                    change.mtime.take_if(|_| old.mtime_ns != new.mtime_ns);
+                }
+                EditChange::Acl(_) if !keeps_mode => {
+                    edit.change = EditChange::Attributes(AttrChange::default());
+                }
+                EditChange::Acl(_) | EditChange::Xattr(..) => {}
             }
         }
     }

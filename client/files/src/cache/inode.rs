@@ -165,6 +165,9 @@ pub(crate) struct InodeState {
     modified: Modified,
     modifications: u64,
     edits: Option<Edits>,
+    /// The attributes to which the first of the edits applies. Unknown for those of the previous
+    /// process.
+    edited_from: Option<Box<Inode>>,
     /// Writes so far, and how many of them the last report covered.
     written: u64,
     reported: u64,
@@ -203,6 +206,7 @@ impl InodeState {
             modified: Modified::Before,
             modifications: 0,
             edits: None,
+            edited_from: None,
             written: 0,
             reported: 0,
             sessions: BTreeMap::new(),
@@ -296,13 +300,18 @@ impl InodeState {
         }
     }
 
-    /// A write has failed, maybe in part, or the previous process has appended to the file. The
-    /// next report makes the metadata server ask the chains for the length, so that no bytes lie
-    /// behind the end (protocol DU13).
+    /// A write has failed, maybe in part. The next report makes the metadata server ask the chains
+    /// for the length, so that no bytes lie behind the end (protocol DU13).
     pub(crate) fn doubt_length(&mut self) {
+        self.resume_append();
+        self.set_modified(Modified::Now);
+    }
+
+    /// The previous process has appended to the file, so only the chains know its length. That
+    /// process has noted the time of the write, and a program may have set another one since.
+    pub(crate) fn resume_append(&mut self) {
         self.written += 1;
         self.is_unsure = true;
-        self.set_modified(Modified::Now);
     }
 
     /// Sets the modification time for the next report.
@@ -339,6 +348,9 @@ impl InodeState {
             // Data that is sent later must not replace it.
             self.set_modified(Modified::Before);
         }
+        if self.edits.is_none() {
+            self.edited_from = Some(Box::new(self.attributes.inode.clone()));
+        }
         let edits = self.edits.get_or_insert_with(|| Edits {
             author: author.clone(),
             list: Vec::new(),
@@ -348,6 +360,7 @@ impl InodeState {
 
     /// Sets the edits of the previous process, or drops those that no server accepts.
     pub(crate) fn replace_edits(&mut self, edits: Option<Edits>) -> Option<Edits> {
+        self.edited_from = None;
         std::mem::replace(&mut self.edits, edits)
     }
 
@@ -358,7 +371,9 @@ impl InodeState {
 
     fn drop_edits(&mut self, count: usize) {
         self.edits.take_if(|edits| {
-            edits.list.drain(..count);
+            for made in edits.list.drain(..count) {
+                self.edited_from.iter_mut().for_each(|it| made.apply(it));
+            }
             edits.list.is_empty()
         });
     }
@@ -373,6 +388,9 @@ impl InodeState {
             }
             let made = edits.made_in(inode);
             self.drop_edits(made);
+        }
+        if let Some((edits, before)) = self.edits.as_mut().zip(self.edited_from.as_deref()) {
+            edits.forget_replaced(before, inode);
         }
         self.cover(draft);
     }

@@ -8,7 +8,9 @@ use common::backoff::Backoff;
 use types::{
     acl::ACCESS_ATTRIBUTE,
     id::InodeId,
-    rpc::meta::{Edit, EditChange, SetAttr, SetAttrRequest, SetXattr, SetXattrRequest, XattrMode},
+    rpc::meta::{
+        AttrChange, Edit, EditChange, SetAttr, SetAttrRequest, SetXattr, SetXattrRequest, XattrMode,
+    },
     status::{Retry, Status, StatusCode},
     user::Identity,
 };
@@ -117,6 +119,7 @@ impl Reports {
     async fn send_edit(&self, author: &Identity, inode: InodeId, edit: Edit) -> Result<(), Status> {
         let _change = self.ctx.cache.change(inode);
         let (name, value) = match edit.change {
+            EditChange::Attributes(change) if change == AttrChange::default() => return Ok(()),
             EditChange::Attributes(change) => {
                 let session = None;
                 let request = SetAttrRequest {

@@ -127,6 +127,14 @@ fn a_close_beside_other_writers_leaves_the_holes_to_be_counted() {
 }
 
 #[test]
+fn an_append_of_the_previous_process_replaces_no_time() {
+    let (_, file) = open(&inode(0, 0));
+    file.state.apply(InodeState::resume_append);
+    let report = file.draft().unwrap().report;
+    assert!(report.ask_chains && report.modified == types::inode::Modified::Before);
+}
+
+#[test]
 fn a_close_counts_the_holes_that_an_fsync_has_left() {
     let (_, file) = open(&inode(0, 0));
     file.state.apply(InodeState::changed_holes);
