@@ -210,6 +210,7 @@ impl Core {
         }: Name<'_>,
     ) -> Result<(Inode, Since), Status> {
         self.check_link(identity, inode).await?;
+        self.cache.write_back(identity.uid, inode).await;
         let made = self.files.link(identity, inode, parent, name);
         self.add_name(identity, parent, made).await
     }
@@ -278,6 +279,10 @@ impl Core {
                 return Err(read_only());
             }
         }
+        self.write_back_name(identity, from).await;
+        if mode == RenameMode::Exchange {
+            self.write_back_name(identity, to).await;
+        }
         let inodes = &self.cache.inodes;
         let changed = self.files.rename(identity, from, to, mode);
         let changed = self.in_directory(identity, from.directory, changed);
@@ -294,6 +299,18 @@ impl Core {
         Ok(())
     }
 
+    /// Takes what programs have changed in the mapped pages of a file before it gets another name,
+    /// so that it replaces an old file completely (protocol CL11).
+    async fn write_back_name(&self, identity: &Identity, Name { directory, name }: Name<'_>) {
+        if !self.cache.images.can_any_be_mapped() {
+            return;
+        }
+        // If the lookup fails, the rename itself returns the error.
+        if let Some(inode) = self.files.find(identity, directory, name).await {
+            self.cache.write_back(identity.uid, inode).await;
+        }
+    }
+
     /// See `FileSystem::set_attributes`.
     pub(crate) async fn set_attributes(
         &self,
@@ -302,6 +319,10 @@ impl Core {
         change: AttrChange,
         handle: Option<HandleId>,
     ) -> Result<Inode, Status> {
+        // Mapped pages would set the time again later. The kernel writes none during a truncate.
+        if change.mtime.is_some() && change.length.is_none() {
+            self.cache.write_back(identity.uid, inode).await;
+        }
         let changed = self.files.set_attributes(identity, inode, change, handle);
         let changed = changed.await?;
         if inode == self.top.0 {

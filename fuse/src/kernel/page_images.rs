@@ -46,6 +46,8 @@ pub(crate) struct PageImages(Mutex<Images>);
 
 #[derive(Debug, Default)]
 struct Images {
+    /// The sum of `FileImages::handles`.
+    handles: usize,
     files: HashMap<InodeId, FileImages>,
     /// The reads that filled the remembered pages, oldest first, each with its number.
     reads: VecDeque<(u64, PageRange)>,
@@ -148,6 +150,7 @@ impl PageImages {
     /// may have of it are remembered. Otherwise the kernel has to drop them before open(2) returns.
     pub(crate) fn opened(&self, inode: InodeId) -> bool {
         let mut images = self.0.lock();
+        images.handles += 1;
         let file = images.files.entry(inode).or_default();
         file.handles += 1;
         file.is_complete
@@ -164,9 +167,15 @@ impl PageImages {
     /// others.
     pub(crate) fn closed(&self, inode: InodeId) {
         let mut images = self.0.lock();
+        images.handles = images.handles.saturating_sub(1);
         if let Some(file) = images.files.get_mut(&inode) {
             file.handles = file.handles.saturating_sub(1);
         }
+    }
+
+    /// Whether programs may have mapped any file for writing.
+    pub(crate) fn can_any_be_mapped(&self) -> bool {
+        self.0.lock().handles > 0
     }
 
     /// Whether programs may have mapped a file for writing.

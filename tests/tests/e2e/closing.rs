@@ -263,3 +263,50 @@ fn a_deferred_edit_is_applied_although_another_mount_has_changed_the_mode() {
     let cluster = Cluster::up(&ONE_NODE);
     run_on_two_mounts(EDIT_AND_CHMOD, &cluster, &SecondMount::new(&cluster));
 }
+
+/// The second mount changes what the first one has deferred a moment ago.
+const EDIT_AND_SAME_CHANGE: &str = r"
+import os, sys
+for number in range(20):
+    here, there = (os.path.join(mount, str(number)) for mount in sys.argv[1:])
+    file = os.open(here, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+    os.fchmod(file, 0o666)
+    os.utime(file, (1000, 1000))
+    os.chmod(there, 0o400)
+    os.utime(there, (2000, 2000))
+    os.close(file)
+    for found in os.stat(here), os.stat(there):
+        assert (found.st_mode & 0o777, found.st_mtime) == (0o400, 2000), found
+";
+
+#[test]
+fn a_deferred_edit_does_not_undo_a_later_change_of_another_mount() {
+    let cluster = Cluster::up(&ONE_NODE);
+    run_on_two_mounts(EDIT_AND_SAME_CHANGE, &cluster, &SecondMount::new(&cluster));
+}
+
+/// A file is filled through a mapping that is still there when the file gets its name or its time.
+const STILL_MAPPED: &str = r"
+import mmap, os, sys
+here, there = sys.argv[1:]
+os.chdir(here)
+for name, publish in ('renamed', os.rename), ('linked', os.link):
+    file = os.open('new', os.O_CREAT | os.O_EXCL | os.O_RDWR)
+    os.ftruncate(file, 5)
+    mapping = mmap.mmap(file, 5)
+    mapping[:] = b'hello'
+    publish('new', name)
+    with open(os.path.join(there, name), 'rb') as other:
+        assert other.read() == b'hello', name
+    mapping[:] = b'again'
+    os.utime(file, (1000, 1000))
+    os.close(file)
+    mapping.close()
+    assert os.stat(os.path.join(there, name)).st_mtime == 1000, name
+";
+
+#[test]
+fn mapped_pages_are_stored_before_a_rename_a_link_and_a_new_time() {
+    let cluster = Cluster::up(&ONE_NODE);
+    run_on_two_mounts(STILL_MAPPED, &cluster, &SecondMount::new(&cluster));
+}

@@ -100,6 +100,16 @@ impl FileSystem {
         })
     }
 
+    /// The id of the inode that a name leads to. `None` if it cannot be found.
+    pub fn find<'a>(
+        &'a self,
+        identity: &'a Identity,
+        parent: InodeId,
+        name: &'a [u8],
+    ) -> BoxFuture<'a, Option<InodeId>> {
+        Box::pin(self.ctx.find(identity, parent, name))
+    }
+
     /// The inode that a name leads to, if no server has to be asked: `Some(None)` if the name does
     /// not exist. The caller checks the right to search the directory.
     pub fn cached_name(&self, parent: InodeId, name: &[u8]) -> Option<Option<Reply<Inode>>> {
