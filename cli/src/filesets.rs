@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::Context as _;
 use client::{Client, CloneOptions, Filesets};
-use common::env::Env;
+use common::{env::Env, shutdown};
 use handover::mount_table;
 use serde_json::json;
 use types::{
@@ -144,6 +144,9 @@ fn report(is_json: bool, value: &serde_json::Value, line: &str) -> anyhow::Resul
     Ok(())
 }
 
+/// How long an interrupted clone may take to remove what it has made.
+const CLEANUP_LIMIT: Duration = Duration::from_secs(5);
+
 /// Runs `penstock clone`.
 pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
     let (source, destination) = (resolve(&args.source)?, resolve(&args.destination)?);
@@ -160,9 +163,18 @@ pub(crate) async fn clone(env: &Env, args: &CloneArgs) -> anyhow::Result<()> {
         Some(names) => format!("{names} names cloned"),
     };
     let action = format!("clone {} as", source.display());
-    with_progress(env, cloning, line)
-        .await
-        .map_err(failed(&action, &destination))?;
+    // Otherwise the part that is made would count for its quota until a server gives it up.
+    let terminated = shutdown::termination();
+    let interrupted = async {
+        terminated.await?;
+        filesets.interrupt();
+        env.sleep(CLEANUP_LIMIT).await;
+        anyhow::bail!("the clone was interrupted; the servers remove it within 10 minutes")
+    };
+    tokio::select! {
+        cloned = with_progress(env, cloning, line) => cloned.map_err(failed(&action, &destination))?,
+        failed = interrupted => return failed,
+    }
     let mut note = "";
     if source.is_dir() {
         // The clone exists, so a failure to inspect its source is no reason to fail.

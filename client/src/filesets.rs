@@ -17,6 +17,7 @@ use std::{
     fmt,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
+    sync::atomic::AtomicBool,
 };
 
 use common::{env::Env, sync::Mutex};
@@ -102,6 +103,7 @@ pub struct Filesets {
     env: Env,
     transport: Box<dyn FilesetTransport>,
     waiting_for: Mutex<Option<String>>,
+    is_interrupted: AtomicBool,
 }
 
 impl Filesets {
@@ -111,6 +113,7 @@ impl Filesets {
             env: env.clone(),
             transport: Box::new(transport),
             waiting_for: Mutex::default(),
+            is_interrupted: AtomicBool::new(false),
         }
     }
 

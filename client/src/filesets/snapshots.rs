@@ -1,6 +1,6 @@
 //! Snapshots and clones.
 
-use std::path::Path;
+use std::{path::Path, sync::atomic::Ordering};
 
 use types::{
     codec,
@@ -172,7 +172,11 @@ impl Filesets {
         };
         while !state.is_done {
             progress(state.names);
-            let next = self.ask::<ContinueClone>(parent, &(state.id, false)).await;
+            let next = if self.is_interrupted.load(Ordering::Relaxed) {
+                Err(Status::new(StatusCode::Cancelled, "it was interrupted"))
+            } else {
+                self.ask::<ContinueClone>(parent, &(state.id, false)).await
+            };
             if next.is_err() {
                 // Otherwise it would fill its quota until a server gives it up.
                 let _is_removed = self
@@ -183,5 +187,10 @@ impl Filesets {
             state = next?;
         }
         Ok(())
+    }
+
+    /// Makes clones remove what they have made and fail with `Cancelled`, unless they are complete.
+    pub fn interrupt(&self) {
+        self.is_interrupted.store(true, Ordering::Relaxed);
     }
 }
