@@ -259,7 +259,7 @@ pub(crate) async fn as_client(
                 .await;
             asked
                 .map_err(|_| anyhow::Error::msg(refused.message))
-                .context("cannot join the cluster")?;
+                .context(REFUSED)?;
         }
     }
     fs::rename(&joining, file).with_context(unwritable)
@@ -313,6 +313,9 @@ fn write_config(dir: &Path, role: Role, table: &Table) -> anyhow::Result<()> {
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// The managers do not tell an invitation that has ended from any other unknown key.
+const REFUSED: &str = "cannot join the cluster; if the invitation was used, was removed or has expired, make a new one";
+
 /// Puts the key of this server on the list. Returns its entry.
 async fn join(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Result<Principal> {
     let (public, deadline) = (key.public()?, env.now() + ANSWER_LIMIT);
@@ -324,7 +327,7 @@ async fn join(env: &Env, key: &SecretKey, invitation: &Invitation) -> anyhow::Re
     // An earlier attempt may have joined, and ended before it had written the configuration.
     match own_entry(env, key, public, invitation).await {
         Some(entry) => Ok(entry),
-        None => Err(anyhow::Error::msg(refused.message)).context("cannot join the cluster"),
+        None => Err(anyhow::Error::msg(refused.message)).context(REFUSED),
     }
 }
 

@@ -25,8 +25,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 Bytes are the data of the files: holes and replicas do not count. Directories and symlinks count as
-files. Each name of a file with several names counts for a part of its data. What programs are just
-writing may be missing.
+files. Each name of a file with several names counts as a file, and for a part of its data. What
+programs are just writing may be missing.
 
 Examples:
   penstock admin file usage /

@@ -175,7 +175,7 @@ fn what_may_be_lost(cluster: &Cluster, chain: &Chain, loss: &Loss) -> String {
         )
     } else {
         format!(
-            "chain {} waits for {}: each holds every acknowledged write, so nothing is lost if one of them starts",
+            "chain {} waits for {}: each has stored every acknowledged write, so nothing is lost if one of them starts with its newest data",
             chain.id,
             given_up.join(", ")
         )
