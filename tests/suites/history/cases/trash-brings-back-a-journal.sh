@@ -21,13 +21,15 @@ for point in "$M" "$T/blind"; do
     sql "$p/study.db" 'pragma journal_mode = wal; create table t(x); insert into t values (1), (2)'
     sql "$p/runs.db" 'create table t(x); insert into t values (1), (2), (3)'
     # No pause, because time alone must not decide.
-    contained "$remover && penstock trash restore $p"
+    contained "$remover && penstock trash restore $M/home/${p##*/}"
     [ "$(sql "$p/study.db" '') $(sql "$p/runs.db" '')" = '2 3' ] || wrong "rows are lost after $remover"
     [ "$p/train.py" -ef "$p/same.py" ] && [ "$(ls "$p" | xargs)" = 'runs.db same.py study.db train.py' ] || wrong "$(ls "$p") after $remover"
     commit "$p"
     git -C "$p" fsck
   done
 done
+# This mount cannot read the mount table of a command (protocol HI11).
+fails_with 'PID namespace' contained "penstock trash list $T/blind/home"
 
 # An earlier run of removals stays, until the user chooses it.
 mkdir home/job
