@@ -16,6 +16,7 @@ mod short_reads;
 mod temporary_files;
 mod virtual_files;
 mod write_back;
+mod writers;
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
@@ -82,6 +83,7 @@ pub(crate) struct Core {
     pub(crate) repeating: Repeating,
     pub(crate) reconnecting: reconnecting::Reconnecting,
     pub(crate) temporary: TemporaryFiles,
+    pub(crate) writers: writers::Writers,
     /// See `MountOptions::history`.
     pub(crate) has_history: bool,
 }
@@ -131,6 +133,7 @@ impl Core {
             repeating: Repeating::default(),
             reconnecting: reconnecting::Reconnecting::default(),
             temporary: TemporaryFiles::default(),
+            writers: writers::Writers::default(),
             has_history: options.history,
         }
     }
@@ -371,8 +374,21 @@ impl Core {
         handle
     }
 
+    /// Notes the thread that has opened a file.
+    pub(crate) fn opened_by(&self, handle: HandleId, thread: u32) {
+        self.cache.opened_by(handle, thread);
+        if self
+            .files
+            .access_of(handle)
+            .is_some_and(files::Access::writes)
+        {
+            self.writers.opened(self.env(), handle, thread);
+        }
+    }
+
     /// Closes a file. Must be called on the runtime.
     pub(crate) fn close(&self, handle: HandleId) {
+        self.writers.released(handle);
         self.cache.closed(handle);
         self.files.close(handle);
     }

@@ -299,17 +299,8 @@ async fn a_file_is_unfinished_from_the_death_of_a_writer_to_the_next_open() {
     let (session, _) = world.open(inode).await.unwrap();
     assert!(!is_unfinished().await);
     // A session that has ended changes nothing.
-    for (session, value, expected) in [
-        (lost, true, false),
-        (session, true, true),
-        (session, false, false),
-        (session, true, true),
-    ] {
-        let request = SetUnfinishedRequest {
-            inode,
-            session,
-            is_unfinished: value,
-        };
+    for (session, expected) in [(lost, false), (session, true)] {
+        let request = SetUnfinishedRequest { inode, session };
         world.run::<SetUnfinished>(request).await.unwrap();
         assert_eq!(is_unfinished().await, expected);
     }

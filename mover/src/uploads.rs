@@ -34,12 +34,12 @@ use types::{
     inode::Inode,
     rpc::meta::{CloseRequest, ListUploads, NoteUpload, NoteUploadRequest},
     status::Status,
-    upload::{FileVersion, PROBLEMS_MAX, Upload, UploadedFile, shortened},
+    upload::{FileVersion, PROBLEMS_MAX, UNFINISHED, Upload, UploadedFile, shortened},
     user::Identity,
 };
 
 use self::{
-    plan::{Pending, Plan},
+    plan::{Pending, Plan, Present},
     round::Round,
     send::Target,
 };
@@ -49,9 +49,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The pause after a failure. It is doubled each time.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-
-/// What users are told about an unfinished file.
-const UNFINISHED: &str = "it is unfinished, because its writer has died; write it again, remove it, or `touch` it to upload it as it is";
 
 /// What was uploaded, by key.
 type Known = BTreeMap<String, UploadedFile>;
@@ -271,7 +268,7 @@ impl Uploads {
         shown: &mut Upload,
     ) -> Plan<'a> {
         let (now, now_s, mut pending) = (self.duty.client.env.now(), self.duty.now_s(), Vec::new());
-        let mut blocked = std::mem::take(&mut state.blocked);
+        let (mut blocked, left_out) = (std::mem::take(&mut state.blocked), self.left_out(files));
         for (key, inode) in files {
             let (version, is_unfinished) = (FileVersion::of(inode), self.is_unfinished(key, inode));
             // Also if its version is in the bucket: a dead host may not have reported its writes.
@@ -283,8 +280,7 @@ impl Uploads {
                 shown.bytes += inode.length();
                 continue;
             }
-            // Otherwise the output of a killed job would hold up `latest` of all later ones.
-            if is_unfinished && !plan::is_in_checkpoint(key, |it| files.contains_key(it)) {
+            if left_out.contains(key.as_str()) {
                 continue;
             }
             let blocked = blocked
@@ -297,9 +293,7 @@ impl Uploads {
             pending.push(Pending {
                 key,
                 length: inode.length(),
-                // Not the time of the last change of attributes: `chmod -R` changes it in the order
-                // of the names.
-                time: (inode.times.mtime_ns, inode.times.ctime_ns),
+                time: finished_at(inode),
                 is_ready: now_s.saturating_sub(changed_s(inode)) >= self.after_s
                     && !is_paused
                     && !is_unfinished,
@@ -307,6 +301,24 @@ impl Uploads {
         }
         shown.waiting = files.len() as u64 - shown.files;
         Plan::new(pending, &self.markers)
+    }
+
+    /// See `plan::left_out`.
+    fn left_out<'a>(&self, files: &'a BTreeMap<String, Inode>) -> BTreeSet<&'a str> {
+        if !files.values().any(Inode::is_unfinished) {
+            return BTreeSet::new();
+        }
+        let present = files.iter().map(|(key, inode)| {
+            let (time, is_unfinished) = (finished_at(inode), self.is_unfinished(key, inode));
+            (
+                key.as_str(),
+                Present {
+                    time,
+                    is_unfinished,
+                },
+            )
+        });
+        plan::left_out(&present.collect_tree(), &self.markers)
     }
 
     /// Whether a file is kept out of the bucket because its writer has died. A log is useful
@@ -448,6 +460,12 @@ fn add_reason(list: &mut Vec<(String, String)>, key: &str, reason: &str) {
     if list.len() < PROBLEMS_MAX {
         list.push((shortened(key).to_owned(), shortened(reason).to_owned()));
     }
+}
+
+/// Orders files. It is not the time of the last change of attributes, because `chmod -R` changes
+/// that in the order of the names.
+fn finished_at(inode: &Inode) -> (i64, u64) {
+    (inode.times.mtime_ns, inode.times.ctime_ns)
 }
 
 /// When a file was changed last, in seconds since 1970. Programs can set the modification time to

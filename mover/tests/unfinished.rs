@@ -63,6 +63,68 @@ fn a_growing_file_is_uploaded_only_if_it_is_a_listed_log() {
     assert_eq!(world.bucket.keys(), ["out/train.log"]);
 }
 
+/// Each function leaves a file with its name. The first ones lose their writer.
+const INHERITED: &str = r"
+import os, signal, subprocess, sys, threading, time
+os.chdir(sys.argv[1])
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+def worker_closes_later(file):
+    writer = threading.Thread(target=os.write, args=(file, b'half'))
+    writer.start()
+    writer.join()
+    if os.fork() == 0:
+        time.sleep(0.3)
+        os._exit(0)
+    die()
+def parent_closes_later(file):
+    subprocess.run(['sh', '-c', 'echo half; kill -KILL $$'], stdout=file)
+def idle_child_is_killed(file):
+    child = subprocess.Popen(['sleep', '600'], pass_fds=[file])
+    os.write(file, b'whole')
+    os.close(file)
+    child.kill()
+    child.wait()
+for case in worker_closes_later, parent_closes_later, idle_child_is_killed:
+    if os.fork() == 0:
+        case(os.open(case.__name__, os.O_WRONLY | os.O_CREAT))
+        os._exit(0)
+    os.wait()
+";
+
+#[test]
+fn only_the_death_of_a_process_that_has_opened_or_written_a_file_counts() {
+    let (world, directory) = uploading();
+    let path = directory.display().to_string();
+    run::ok("python3", ["-c", INHERITED, &path]);
+    until_uploaded(&world, "out/idle_child_is_killed", "whole");
+    let clone = format!("{path}/clone");
+    run::penstock(["clone", &format!("{path}/parent_closes_later"), &clone]).expect_ok("clone");
+    world.until_status("clone: it is unfinished");
+    let listed = world.dataset(&["list", "--uploads"]).expect_ok("list");
+    for name in ["worker_closes_later", "parent_closes_later"] {
+        assert!(listed.stdout.contains(name), "{}", listed.stdout);
+    }
+    assert_eq!(world.bucket.keys(), ["out/idle_child_is_killed"]);
+}
+
+#[test]
+fn a_job_with_many_ranks_is_killed_and_its_next_checkpoint_arrives() {
+    let (world, directory) = uploading();
+    fs::create_dir(directory.join("step-1")).unwrap();
+    for rank in 10..32 {
+        write_and_die(&directory.join(format!("step-1/{rank}")));
+    }
+    world
+        .dataset(&["wait", "/out/step-1/31"])
+        .expect_error(1, &["step-1/31", "unfinished"]);
+    fs::create_dir(directory.join("step-2")).unwrap();
+    fs::write(directory.join("step-2/all"), "whole").unwrap();
+    fs::write(directory.join("latest"), "step-2").unwrap();
+    until_uploaded(&world, "out/latest", "step-2");
+    assert_eq!(world.bucket.keys(), ["out/latest", "out/step-2/all"]);
+}
+
 #[test]
 fn the_file_of_a_killed_writer_is_named_and_waits_for_a_touch() {
     let (world, directory) = uploading();

@@ -8,16 +8,13 @@ use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
 use types::id::{InodeId, LockOwner};
 
-use super::{Adapter, interrupts::has_died_of_signal, replies};
+use super::{Adapter, replies};
 use crate::{
     core::{Core, Descriptor},
     errno,
     file_flags::Command,
     flags,
-    kernel::{
-        length::{Caller, KernelLength, SETTLING},
-        threads,
-    },
+    kernel::length::{Caller, KernelLength, SETTLING},
 };
 
 impl Adapter {
@@ -28,7 +25,7 @@ impl Adapter {
             let _kept = kept;
             match core.open(&identity, inode, flags).await {
                 Ok((handle, flags)) => {
-                    core.cache.opened_by(handle, header.thread);
+                    core.opened_by(handle, header.thread);
                     if !reply.opened(handle.0, flags) {
                         core.close(handle);
                     }
@@ -91,6 +88,7 @@ impl Adapter {
         if arguments.write_flags & abi::FUSE_WRITE_CACHE != 0 {
             return self.write_back(header, Descriptor { handle, inode }, offset, data, reply);
         }
+        self.core.writers.writes(files.env(), handle, header.thread);
         let flags = arguments.flags.cast_signed();
         let is_direct = self.core.cache.is_direct(handle);
         let options = flags::write(flags, is_direct);
@@ -169,14 +167,11 @@ impl Adapter {
     pub(super) fn flush(&self, header: Header, handle: HandleId, owner: LockOwner, reply: Reply) {
         let inode = self.inode(header.inode);
         // Not in the operation, because a killed thread may get its answer before that begins.
-        if self
-            .core
-            .files
-            .access_of(handle)
-            .is_some_and(Access::writes)
+        let Core { files, writers, .. } = &*self.core;
+        if files.access_of(handle).is_some_and(Access::writes)
+            && writers.is_killed_at_flush(handle, header.thread)
         {
-            let is_killed = has_died_of_signal(header.thread, &threads::status(header.thread));
-            self.core.files.note_closer(handle, is_killed);
+            files.note_killed_writer(handle);
         }
         let work = move |core: Arc<Core>| async move {
             let flushed = core.files.flush(handle, owner).await;

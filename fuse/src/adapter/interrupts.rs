@@ -175,27 +175,7 @@ pub(crate) fn find_fatal_signal(thread: u32) -> Option<bool> {
     if status.is_empty() {
         return (!threads::is_hidden(thread)).then_some(false);
     }
-    Some(is_killed(&status) || has_died_of_signal(thread, &status))
-}
-
-/// Whether a thread is in its exit, and a signal was the cause. `status` is its
-/// `/proc/<tid>/status`. False if the thread cannot be seen.
-pub(super) fn has_died_of_signal(thread: u32, status: &str) -> bool {
-    // A thread that closes its files at its end has no memory any more. The `stat` of any other can
-    // wait for a program that starts from this mount.
-    let exit_code = || {
-        let stat = std::fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
-        // Field 52 of proc_pid_stat(5).
-        stat.rsplit_once(") ")?
-            .1
-            .split_whitespace()
-            .nth(49)?
-            .parse::<i32>()
-            .ok()
-    };
-    !status.is_empty()
-        && !status.contains("\nVmSize:")
-        && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
+    Some(is_killed(&status) || threads::has_died_of_signal(thread, &status))
 }
 
 /// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns

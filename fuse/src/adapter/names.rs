@@ -233,7 +233,7 @@ impl Adapter {
             };
             let place = Name::new(parent, &name);
             let (owner, handle) = (core.clone(), created.handle);
-            core.cache.opened_by(handle, header.thread);
+            core.opened_by(handle, header.thread);
             reply_entry(
                 &core,
                 &created.inode,

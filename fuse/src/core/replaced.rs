@@ -28,8 +28,8 @@ use types::{
 use super::Core;
 use crate::errno;
 
-/// When a failure is forgotten. The repeated lookup can wait in the kernel behind all other calls in
-/// its directory, so this only bounds the memory for threads that have ended.
+/// When a failure is forgotten. The repeated lookup can wait in the kernel behind all other calls
+/// in its directory, so this only limits the effect on a later thread with the same number.
 const FAILURE_LIMIT: Duration = Duration::from_secs(3600);
 /// How long the kernel may take from one request of a system call to the next one.
 const PAUSE_LIMIT: Duration = Duration::from_secs(2);

@@ -143,6 +143,34 @@ pub(crate) fn status(thread: u32) -> String {
     fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default()
 }
 
+/// The process of the thread with this status.
+pub(crate) fn process_in(status: &str) -> Option<u32> {
+    let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
+    line?.trim().parse().ok()
+}
+
+/// Whether the thread with this status closes its files at its end. It has no memory any more then.
+pub(crate) fn exits(status: &str) -> bool {
+    !status.is_empty() && !status.contains("\nVmSize:")
+}
+
+/// Whether a thread is in its exit, and a signal was the cause. `status` is its
+/// `/proc/<tid>/status`. False if the thread cannot be seen.
+pub(crate) fn has_died_of_signal(thread: u32, status: &str) -> bool {
+    // The `stat` of any other thread can wait for a program that starts from this mount.
+    let exit_code = || {
+        let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
+        // Field 52 of proc_pid_stat(5).
+        stat.rsplit_once(") ")?
+            .1
+            .split_whitespace()
+            .nth(49)?
+            .parse::<i32>()
+            .ok()
+    };
+    exits(status) && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
+}
+
 /// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides
 /// those of other users.
 pub(crate) fn is_hidden(thread: u32) -> bool {

@@ -68,7 +68,7 @@ pub(crate) fn make(
         copy.stack(),
         std::mem::replace(&mut copy.flags, InodeFlags::NONE),
     );
-    for flag in [InodeFlags::HOLES_KNOWN, InodeFlags::HAS_EXTRAS] {
+    for flag in InodeFlags::OF_CONTENT {
         copy.flags.set(flag, old.contains(flag));
     }
     copy.flags.set(InodeFlags::IN_SNAPSHOT, is_in_snapshot);

@@ -86,11 +86,65 @@ fn is_numbered(directory: &str) -> bool {
     digits > 0 && (digits == name.len() || WORDS.iter().any(|word| name.contains(word)))
 }
 
-/// Whether a key lies in a checkpoint. `exists` says whether a file has the given key.
-pub(super) fn is_in_checkpoint(key: &str, exists: impl Fn(&str) -> bool) -> bool {
-    directories(key)
-        .skip(1)
-        .any(|it| is_numbered(it) || exists(&format!("{it}.metadata")))
+/// A file of an uploaded directory, whether it is in the bucket or not.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Present {
+    /// As `Pending::time`.
+    pub(super) time: (i64, u64),
+    pub(super) is_unfinished: bool,
+}
+
+/// The files that are left out of a plan, so that nothing waits for them (protocol DS30). These are
+/// the unfinished files outside of checkpoints, and all files of an *abandoned* checkpoint: one
+/// with an unfinished file, after which the job has written another checkpoint. That is not enough
+/// while a marker dates from between the two, because it may name the first one.
+pub(super) fn left_out<'a>(
+    files: &BTreeMap<&'a str, Present>,
+    markers: &[String],
+) -> BTreeSet<&'a str> {
+    let checkpoint_of = |key| {
+        let is_marked = |it: &str| files.contains_key(format!("{it}.metadata").as_str());
+        directories(key)
+            .skip(1)
+            .find(|it| is_numbered(it) || is_marked(it))
+    };
+    let (mut checkpoints, mut pointers) = (BTreeMap::<&str, Vec<&str>>::new(), Vec::new());
+    let mut left = BTreeSet::new();
+    for (&key, file) in files {
+        match checkpoint_of(key) {
+            Some(checkpoint) => checkpoints.entry(checkpoint).or_default().push(key),
+            None if file.is_unfinished => _ = left.insert(key),
+            None if is_marker(&key[directory_of(key).len()..], markers) => {
+                pointers.push((directory_of(key), file.time));
+            }
+            None => {}
+        }
+    }
+    let (mut broken, mut whole) = (Vec::new(), BTreeSet::new());
+    for (&name, keys) in &checkpoints {
+        let times = |is_unfinished| {
+            let those = keys.iter().map(|key| files[key]);
+            those
+                .filter(move |it| it.is_unfinished == is_unfinished)
+                .map(|it| it.time)
+        };
+        match times(true).min() {
+            Some(died) => broken.push((name, died, times(true).chain(times(false)).max())),
+            None => whole.extend(times(false).max().map(|end| (series_of(name), Some(end)))),
+        }
+    }
+    for (name, died, end) in broken {
+        let next = whole.range((series_of(name), end)..).next();
+        if let Some((series, Some(replaced))) = next
+            && *series == series_of(name)
+            && !pointers
+                .iter()
+                .any(|(above, time)| name.starts_with(above) && (died..*replaced).contains(time))
+        {
+            left.extend(&checkpoints[name]);
+        }
+    }
+    left
 }
 
 /// Whether a name is that of a marker. One `*` in a pattern stands for any text.
@@ -352,13 +406,29 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_has_a_number_or_a_metadata_file_and_is_not_the_top() {
-        let exists = |key: &str| ["last/.metadata", ".metadata"].contains(&key);
-        let keys = ["a/step-9/b/x", "last/x", "a/x", "900"];
-        assert_eq!(
-            keys.map(|key| is_in_checkpoint(key, exists)),
-            [true, true, false, false]
-        );
+    fn a_broken_checkpoint_is_left_out_when_no_marker_can_name_it_any_more() {
+        // The files were written in this order. Those that end with `!` are unfinished.
+        let left = |keys: &[&str]| {
+            let files = (0..).zip(keys).map(|(time, key)| {
+                let (time, is_unfinished) = ((time, 0), key.ends_with('!'));
+                let key = key.trim_end_matches('!');
+                (
+                    key,
+                    Present {
+                        time,
+                        is_unfinished,
+                    },
+                )
+            });
+            Vec::from_iter(left_out(&files.collect(), &[])).join(" ")
+        };
+        assert_eq!(left(&["a!", "b", "last/x!", "last/.metadata"]), "a");
+        assert_eq!(left(&["1/a", "2/a!", "2/b", "latest"]), "");
+        assert_eq!(left(&["2/a!", "2/b", "3/a", "latest"]), "2/a 2/b");
+        assert_eq!(left(&["latest", "2/a!", "3/a"]), "2/a");
+        assert_eq!(left(&["2/a!", "latest", "3/a"]), "");
+        assert_eq!(left(&["2/a!", "3/a!", "latest"]), "");
+        assert_eq!(left(&["x/2/a!", "y/3/a", "latest"]), "");
     }
 
     /// All trees of four files in five directories, with any of them not ready.

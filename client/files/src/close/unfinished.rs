@@ -39,18 +39,19 @@ impl Closes {
 
     /// Returns false if the request should be repeated.
     async fn report_completion(&self, handle: &FileHandle, session: SessionId) -> bool {
-        let mut reported = handle.completion.reported.lock().await;
+        let completion = &handle.completion;
+        if !completion.is_unfinished.load(Ordering::Relaxed)
+            || completion.is_reported.load(Ordering::Relaxed)
+        {
+            return true;
+        }
         let request = SetUnfinishedRequest {
             inode: handle.file.inode,
             session,
-            is_unfinished: handle.completion.is_unfinished.load(Ordering::Relaxed),
         };
-        if request.is_unfinished == *reported {
-            return true;
-        }
         match Box::pin(self.ctx.ask::<SetUnfinished>(&handle.identity, &request)).await {
             Ok(()) => {
-                *reported = request.is_unfinished;
+                completion.is_reported.store(true, Ordering::Relaxed);
                 true
             }
             // A server of 0.3.0 does not know the method.

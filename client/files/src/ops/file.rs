@@ -468,13 +468,12 @@ impl FileSystem {
         Ok(appended.written)
     }
 
-    /// Says before a `flush` whether a signal ends the process that closes the descriptor. If that
-    /// holds for the last descriptor of a handle that can write, the file is unfinished, and is not
-    /// uploaded (protocol DS30).
-    pub fn note_closer(&self, handle: HandleId, is_killed: bool) {
+    /// Says before a `flush` that a signal has ended a writer of a handle. Its file is then
+    /// unfinished, and is not uploaded (protocol DS30).
+    pub fn note_killed_writer(&self, handle: HandleId) {
         if let Ok(handle) = self.ctx.handles.file(handle) {
             let is_unfinished = &handle.completion.is_unfinished;
-            is_unfinished.store(is_killed, Ordering::Relaxed);
+            is_unfinished.store(true, Ordering::Relaxed);
         }
     }
 

@@ -181,8 +181,8 @@ pub(crate) struct Completion {
     pub(crate) has_unflushed_writes: AtomicBool,
     /// The writer has died, or the client ends before the writer has closed the file.
     pub(crate) is_unfinished: AtomicBool,
-    /// The value of `is_unfinished` that the metadata server has. It is locked during a request.
-    pub(crate) reported: tokio::sync::Mutex<bool>,
+    /// The metadata server knows that.
+    pub(crate) is_reported: AtomicBool,
 }
 
 impl FileHandle {

@@ -256,6 +256,8 @@ impl InodeFlags {
     /// A writer has died while it had the file open, so the file is not uploaded. The next open for
     /// writing clears this (protocol DS30).
     pub const UNFINISHED: Self = Self(1024);
+    /// The flags that snapshots and clones keep.
+    pub const OF_CONTENT: [Self; 3] = [Self::HOLES_KNOWN, Self::HAS_EXTRAS, Self::UNFINISHED];
 
     /// Whether all of `flags` are set.
     pub fn contains(self, flags: Self) -> bool {

@@ -212,7 +212,7 @@ methods! { Meta:
     /// The objects of a data set that have to be removed from the bucket (protocol DS26). For all
     /// users who may list its directories.
     ListRemoved = 67, "meta.list_removed", ListUploadedRequest => ListRemovedReply, by CLIENTS;
-    /// Says whether the writer of a session has died on a client that lives (protocol DS30).
+    /// Says that the writer of a session has died on a client that lives (protocol DS30).
     SetUnfinished = 68, "meta.set_unfinished", SetUnfinishedRequest => (), by CLIENTS;
     /// Lets the finished files of a directory appear in a bucket (protocol DS14), or ends that if
     /// there is no target.

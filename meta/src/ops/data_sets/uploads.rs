@@ -12,7 +12,7 @@ use types::{
         NoteUploadRequest, RunRequest,
     },
     session::FileSession,
-    upload::{Upload, UploadedFile, shortened},
+    upload::{PROBLEMS_MAX, UNFINISHED, Upload, UploadedFile, shortened},
 };
 
 use super::add_data_set::check_url;
@@ -200,6 +200,14 @@ impl Operation for CheckUpload {
             Box::pin(store::upload::load_file(txn, *directory, key))
         })
         .await;
+        // Only the mover knows which files are logs, but its note cannot name all others.
+        let may_be_unfinished = |key: &str| {
+            let names_it = upload.in_use.iter().any(|(it, _)| it == shortened(key));
+            names_it || upload.in_use.len() >= PROBLEMS_MAX
+        };
+        let doubted = files.iter().filter(|(key, _)| may_be_unfinished(key));
+        let doubted = Vec::from_iter(doubted.map(|(_, version)| version.inode));
+        store::inode::prefetch(txn, doubted.into_iter()).await?;
         let (mut arrived, mut problem) = (Vec::new(), None);
         for (key, version) in files {
             // A path can be longer than any key.
@@ -211,15 +219,14 @@ impl Operation for CheckUpload {
             let has_arrived = known.is_some_and(|known| known.version == Some(*version));
             arrived.push(has_arrived);
             if !has_arrived && problem.is_none() {
-                problem = upload.problems.iter().find(|(it, _)| it == shortened(key));
+                let mut problems = upload.problems.iter();
+                problem = problems.find(|(it, _)| it == shortened(key)).cloned();
             }
             // The note of the mover can be older than the open that has cleared the flag.
-            if !has_arrived
-                && problem.is_none()
-                && let Some(note) = upload.in_use.iter().find(|(it, _)| it == shortened(key))
-            {
+            if !has_arrived && problem.is_none() && may_be_unfinished(key) {
                 let file = store::inode::load(txn, version.inode, ReadMode::Snapshot).await?;
-                problem = file.is_some_and(|it| it.is_unfinished()).then_some(note);
+                let note = || (shortened(key).to_owned(), UNFINISHED.to_owned());
+                problem = file.is_some_and(|it| it.is_unfinished()).then(note);
             }
         }
         // The user may have no right to see the names of other files.
@@ -227,7 +234,7 @@ impl Operation for CheckUpload {
         let others = (!upload.problems.is_empty()).then(|| others.to_owned());
         Ok(Some(CheckUploadReply {
             arrived,
-            problem: problem.cloned(),
+            problem,
             failure: upload.failure.or(others),
             target: upload.target,
         }))

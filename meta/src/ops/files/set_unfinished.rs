@@ -19,7 +19,7 @@ use crate::{
 
 #[async_trait]
 impl Operation for SetUnfinished {
-    /// A delayed copy would undo a later request or a later open.
+    /// A delayed copy would undo a later open.
     const RECORDED: bool = true;
 
     async fn run(
@@ -32,10 +32,8 @@ impl Operation for SetUnfinished {
             return Ok(());
         }
         let mut inode = store::inode::require(txn, request.inode, ReadMode::Serializable).await?;
-        if inode.is_unfinished() != request.is_unfinished {
-            inode
-                .flags
-                .set(InodeFlags::UNFINISHED, request.is_unfinished);
+        if !inode.is_unfinished() {
+            inode.flags.set(InodeFlags::UNFINISHED, true);
             store::inode::store(txn, &inode);
         }
         Ok(())

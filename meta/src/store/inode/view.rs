@@ -139,7 +139,7 @@ pub fn shown(top: &Inode, mut inode: Inode) -> Inode {
         rare.edit().number = Some(number([source.0, top.number()]));
     }
     let mut flags = InodeFlags::IN_SNAPSHOT;
-    for flag in [InodeFlags::HOLES_KNOWN, InodeFlags::HAS_EXTRAS] {
+    for flag in InodeFlags::OF_CONTENT {
         flags.set(flag, inode.flags.contains(flag));
     }
     Inode {

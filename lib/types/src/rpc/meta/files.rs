@@ -122,15 +122,13 @@ pub struct CloseRequest {
     pub edits: Vec<Edit>,
 }
 
-/// Sets or clears `InodeFlags::UNFINISHED`.
+/// Sets `InodeFlags::UNFINISHED`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetUnfinishedRequest {
     /// The file.
     pub inode: InodeId,
     /// A write session of the caller. If it has ended, the request changes nothing.
     pub session: SessionId,
-    /// The new value of the flag.
-    pub is_unfinished: bool,
 }
 
 /// Reports a length.

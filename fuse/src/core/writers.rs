@@ -1,0 +1,89 @@
+//! Which processes have opened or written each handle, so that the mount knows whose death leaves a
+//! file unfinished (protocol DS30). Descriptors are inherited: a shell or a worker can close one
+//! after the writer was killed, and an idle child can be killed after the writer has finished.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    time::Duration,
+};
+
+use common::{
+    env::{Env, Instant},
+    sync::Mutex,
+};
+use files::HandleId;
+
+use crate::kernel::threads;
+
+/// How long the process of a thread is remembered. The number of a thread can be used again.
+const VALIDITY: Duration = Duration::from_secs(1);
+/// The most threads whose processes are remembered.
+const THREADS_MAX: usize = 1024;
+
+/// The writers of one handle.
+#[derive(Debug, Default)]
+struct Processes {
+    all: BTreeSet<u32>,
+    /// The last thread that was added. Its further writes need no other look.
+    last_thread: Option<u32>,
+}
+
+/// The writers of the handles that this process has opened for writing.
+#[derive(Debug, Default)]
+pub(crate) struct Writers {
+    handles: Mutex<HashMap<HandleId, Processes>>,
+    processes: Mutex<BTreeMap<u32, (Instant, u32)>>,
+}
+
+impl Writers {
+    /// A thread has opened a handle for writing.
+    pub(crate) fn opened(&self, env: &Env, handle: HandleId, thread: u32) {
+        self.handles.lock().entry(handle).or_default();
+        self.writes(env, handle, thread);
+    }
+
+    /// A thread writes through a handle.
+    pub(crate) fn writes(&self, env: &Env, handle: HandleId, thread: u32) {
+        let is_new = |it: &Processes| it.last_thread != Some(thread);
+        if !self.handles.lock().get(&handle).is_some_and(is_new) {
+            return;
+        }
+        let process = self.process_of(env, thread);
+        if let Some(writers) = self.handles.lock().get_mut(&handle) {
+            writers.last_thread = Some(thread);
+            writers.all.extend(process);
+        }
+    }
+
+    /// A thread closes a descriptor of a handle. Returns whether a signal ends a writer. Of a
+    /// handle that the previous process has opened, each process counts as a writer.
+    pub(crate) fn is_killed_at_flush(&self, handle: HandleId, thread: u32) -> bool {
+        let status = threads::status(thread);
+        let Some(process) = threads::process_in(&status).filter(|_| threads::exits(&status)) else {
+            return false;
+        };
+        let was_writer =
+            (self.handles.lock().get_mut(&handle)).is_none_or(|it| it.all.remove(&process));
+        was_writer && threads::has_died_of_signal(thread, &status)
+    }
+
+    pub(crate) fn released(&self, handle: HandleId) {
+        self.handles.lock().remove(&handle);
+    }
+
+    fn process_of(&self, env: &Env, thread: u32) -> Option<u32> {
+        let now = env.now();
+        if let Some((read, process)) = self.processes.lock().get(&thread)
+            && now.saturating_duration_since(*read) < VALIDITY
+        {
+            return Some(*process);
+        }
+        let process = threads::process_in(&threads::status(thread))?;
+        let mut known = self.processes.lock();
+        if known.len() >= THREADS_MAX {
+            known.clear();
+        }
+        known.insert(thread, (now, process));
+        Some(process)
+    }
+}
