@@ -322,7 +322,7 @@ async fn waiting_for_a_file_fails_only_while_it_is_unfinished() {
     let file = world.file(directory, "a").await;
     let (session, _) = world.open(file.id).await.unwrap();
     world.lose(file.id, session).await;
-    let named = ("a".to_owned(), "it is unfinished".to_owned());
+    let named = ("a".to_owned(), types::upload::UNFINISHED.to_owned());
     let mut upload = world.run::<ListUploads>(()).await.unwrap().remove(0);
     upload.in_use.push(named.clone());
     let note = NoteUploadRequest {
