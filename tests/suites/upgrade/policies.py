@@ -179,6 +179,8 @@ def make_access(world):
     world.admin("access", "remove", "removed")
     if world.store == "fdb":
         world.penstock("admin", "access", "encrypt", "all")
+        # `upgrade finish` demands no choice then.
+        world.choice, world.encryption = None, "all"
 
 
 def use_access(world):

@@ -39,6 +39,7 @@ class World(Cluster):
 
     def __init__(self, store, *options):
         self.store, self.program, self.is_open = store, OLD, "--open" in SHAPES[store]
+        self.choice, self.encryption = CHOICES[store]
         self.dir = Path("data").absolute()
         self.file, self.mount, self.bucket = self.dir / "cluster.toml", self.dir / "mnt", self.dir / "bucket"
         os.environ["PENSTOCK_CLUSTER"] = str(self.file)
@@ -94,18 +95,18 @@ class World(Cluster):
 
     def finish_command(self):
         """The only place that knows the arguments of `upgrade finish`."""
-        return [NEW, "admin", "upgrade", "finish", CHOICES[self.store][0]]
+        return [NEW, "admin", "upgrade", "finish", *filter(None, [self.choice])]
 
     def is_upgrading(self):
         return any(check["id"] == "upgrading" for check in self.status()["checks"])
 
     def finish(self):
         until("the note about the upgrade", self.is_upgrading, pause=0.2)
-        choice, encryption = CHOICES[self.store]
-        undecided = subprocess.run(self.finish_command()[:-1], capture_output=True, text=True)
-        assert undecided.returncode == 2 and choice in undecided.stderr and self.is_upgrading(), undecided.stderr
+        if self.choice:
+            undecided = attempt(*self.finish_command()[:-1])
+            assert undecided.returncode == 2 and self.choice in undecided.stderr and self.is_upgrading(), undecided.stderr
         run(*self.finish_command())
-        assert json.loads(attempt(NEW, "status", "--json").stdout)["encryption"] == encryption
+        assert json.loads(attempt(NEW, "status", "--json").stdout)["encryption"] == self.encryption
         until("the end of the note about the upgrade", lambda: not self.is_upgrading(), pause=0.2)
 
     def check(self):
