@@ -10,8 +10,9 @@
 
 mod cuts;
 
+use rustc_hash::FxBuildHasher;
 use std::{
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    hash::BuildHasher as _,
     pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -68,6 +69,25 @@ impl Since {
         if self.is_cacheable { self.notices } else { 0 }
     }
 
+    /// For an answer that may lack the own changes which were made after `earlier`.
+    #[must_use]
+    pub fn not_after(self, earlier: Self) -> Self {
+        Self {
+            asked: self.asked.min(earlier.asked),
+            changes: self.changes.min(earlier.changes),
+            ..self
+        }
+    }
+
+    /// For knowledge that the caller itself keeps up to date with the changes of this client.
+    #[must_use]
+    pub fn with_own_changes(self) -> Self {
+        Self {
+            changes: u64::MAX,
+            ..self
+        }
+    }
+
     /// The same time for an answer that the server allows to cache.
     #[must_use]
     pub fn cacheable(self) -> Self {
@@ -119,8 +139,16 @@ struct State {
     number: u64,
     /// The number of the last notice for each slot.
     notices: Vec<u64>,
-    /// The number of the last own change for each slot.
-    changes: Vec<u64>,
+    /// For each slot: the hash of the last fact that this client has changed, the number of that
+    /// change, and the number of the last change of a fact with another hash. A mount that copies a
+    /// tree would otherwise make much of what it knows invalid.
+    changes: Vec<[u64; 3]>,
+    /// The number with which all earlier answers became invalid.
+    forgotten: u64,
+    /// The number with which the term began, or was renewed too late.
+    unbroken: u64,
+    /// See `MetaLeases::set_delegated`.
+    is_delegated: bool,
     /// The number with which the term began.
     term_began: u64,
     validity: Validity,
@@ -138,6 +166,25 @@ impl State {
         self.number += 1;
         self.number
     }
+
+    /// No own change of this fact has a higher number.
+    fn last_change(&self, fact: &Fact) -> u64 {
+        let hash = hash(fact);
+        let [known, last, other] = self.changes[index(hash)];
+        if known == hash { last } else { other }
+    }
+
+    /// Notes an own change, and returns its number.
+    fn change(&mut self, fact: &Fact) -> u64 {
+        let (hash, number) = (hash(fact), self.next());
+        let slot = &mut self.changes[index(hash)];
+        *slot = [
+            hash,
+            number,
+            if slot[0] == hash { slot[2] } else { slot[1] },
+        ];
+        number
+    }
 }
 
 /// Says for how long this client may still use an answer of a metadata server. Cheap to clone.
@@ -148,12 +195,19 @@ pub struct MetaLeases {
     handover: Handover,
 }
 
-fn slot(fact: &Fact) -> usize {
+fn hash(fact: &Fact) -> u64 {
     let whole = fact.snapshot_top().map(Fact::Inode);
     let fact = whole.as_ref().unwrap_or(fact);
     // Without a random seed, so that a simulated run can be repeated.
-    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(fact);
+    FxBuildHasher.hash_one(fact)
+}
+
+fn index(hash: u64) -> usize {
     usize::try_from(hash % SLOTS as u64).unwrap_or_default()
+}
+
+fn slot(fact: &Fact) -> usize {
+    index(hash(fact))
 }
 
 impl MetaLeases {
@@ -162,7 +216,10 @@ impl MetaLeases {
         let state = State {
             number: 0,
             notices: vec![0; SLOTS],
-            changes: vec![0; SLOTS],
+            changes: vec![[0; 3]; SLOTS],
+            forgotten: 0,
+            unbroken: 0,
+            is_delegated: false,
             term_began: 0,
             validity: Validity::None,
             cuts: Cuts::default(),
@@ -287,7 +344,7 @@ impl MetaLeases {
     pub fn left(&self, fact: &Fact, since: Since) -> Duration {
         let (state, now) = (self.state.lock(), self.env.now());
         let (own, lease) = (slot(fact), slot(&fact.lease()));
-        if state.changes[own] > since.changes {
+        if state.last_change(fact) > since.changes {
             return Duration::ZERO;
         }
         match state.validity {
@@ -306,7 +363,7 @@ impl MetaLeases {
                 let last = if self.env.makes_mistake(Mistake::KeepOtherTerm) {
                     notice
                 } else {
-                    notice.max(state.term_began)
+                    notice.max(state.forgotten)
                 };
                 if since.is_cacheable && last <= since.notices {
                     until.saturating_duration_since(now)
@@ -322,7 +379,7 @@ impl MetaLeases {
     pub fn is_outdated(&self, fact: &Fact, since: Since) -> bool {
         let (state, own) = (self.state.lock(), slot(fact));
         let notice = state.notices[own].max(state.notices[slot(&fact.lease())]);
-        state.changes[own] > since.changes || notice.max(state.term_began) > since.notices
+        state.last_change(fact) > since.changes || notice.max(state.forgotten) > since.notices
     }
 
     /// Whether another client may have changed this fact since `Since::notified` returned this
@@ -334,7 +391,7 @@ impl MetaLeases {
             return false;
         }
         let last = state.notices[slot(fact)].max(state.notices[slot(&fact.lease())]);
-        last.max(state.term_began) > notified
+        last.max(state.forgotten) > notified
     }
 
     /// The present term. After another one has begun, the server may have given away what this
@@ -345,6 +402,30 @@ impl MetaLeases {
             Validity::Leased(until) if until > self.env.now() => Some(state.term_began),
             _ => None,
         }
+    }
+
+    /// Like `term`, but the number also changes when the term was renewed after its end.
+    pub fn unbroken_term(&self) -> Option<u64> {
+        let state = self.state.lock();
+        matches!(state.validity, Validity::Leased(until) if until > self.env.now())
+            .then_some(state.unbroken)
+    }
+
+    /// Says whether this client uses answers that only a delegation protects. They do not become
+    /// valid again when the term is renewed after its end (protocol DG17).
+    pub fn set_delegated(&self, is_delegated: bool) {
+        self.state.lock().is_delegated = is_delegated;
+    }
+
+    /// Makes all answers so far invalid.
+    pub fn forget_all(&self) {
+        let mut state = self.state.lock();
+        state.forgotten = state.next();
+    }
+
+    /// Whether this client has changed a fact since then, or may have.
+    pub fn was_changed_since(&self, fact: &Fact, since: Since) -> bool {
+        self.state.lock().last_change(fact) > since.changes
     }
 
     /// Whether the servers tell this client of changes.
@@ -404,17 +485,15 @@ impl MetaLeases {
 
     /// Notes that this client has changed something, or may have.
     pub fn changed(&self, fact: &Fact) {
-        let mut state = self.state.lock();
-        let number = state.next();
-        state.changes[slot(fact)] = number;
+        self.state.lock().change(fact);
     }
 
     /// Notes that this client has changed something, and that the reply has the new state. `since`
     /// is from before the change. Returns since when the new state is known.
     pub fn changed_to(&self, fact: &Fact, since: Since) -> Since {
         let mut state = self.state.lock();
-        let number = state.next();
-        let before = std::mem::replace(&mut state.changes[slot(fact)], number);
+        let before = state.last_change(fact);
+        let number = state.change(fact);
         // Otherwise another own change was under way at the same time, and the reply may lack it.
         let is_complete = before <= since.changes;
         Since {
@@ -534,8 +613,13 @@ impl MetaLeases {
         let mut state = self.state.lock();
         let number = state.next();
         if reply.term != last_term || !matches!(state.validity, Validity::Leased(_)) {
-            state.term_began = number;
+            (state.term_began, state.forgotten, state.unbroken) = (number, number, number);
             state.term = Some(reply.term);
+        } else if matches!(state.validity, Validity::Leased(until) if until <= self.env.now()) {
+            state.unbroken = number;
+            if state.is_delegated {
+                state.forgotten = number;
+            }
         }
         // A new client has no old data.
         let away = reply.away.filter(|_| state.validity != Validity::None);

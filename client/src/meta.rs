@@ -14,6 +14,7 @@ use std::{
     },
     time::Duration,
 };
+use types::rpc::meta::{EPOCH, WriteBack};
 
 use bytes::Bytes;
 use common::{
@@ -77,6 +78,8 @@ pub struct MetaClient {
     about: Option<InodeId>,
     /// The operation that sends them.
     origin: Option<Arc<Origin>>,
+    /// See `in_epoch`.
+    epoch: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -126,6 +129,7 @@ impl MetaClient {
             shared: Arc::new(shared),
             about: None,
             origin: None,
+            epoch: None,
         }
     }
 
@@ -246,6 +250,12 @@ impl MetaClient {
             origin,
             ..self.clone()
         }
+    }
+
+    /// The same client for requests that may pass the delegations of this epoch (protocol DG3).
+    #[must_use]
+    pub fn in_epoch(self, epoch: Option<u64>) -> Self {
+        Self { epoch, ..self }
     }
 
     /// A client for the locks of a file, and for reports about one that several clients write. All
@@ -393,7 +403,7 @@ impl MetaClient {
                 (lease.id, Some(lease))
             }
         };
-        let caller = Caller {
+        let mut caller = Caller {
             client: shared.client,
             request: id,
             identity: identity.clone(),
@@ -404,6 +414,10 @@ impl MetaClient {
                 ..RequestFields::default()
             },
         };
+        if let Some(epoch) = &self.epoch {
+            let added = caller.fields.extensions.set(&EPOCH, epoch);
+            added.expect("one number fits");
+        }
         self.repeat(caller, body, age, deadline).await
     }
 
@@ -514,7 +528,7 @@ impl Shared {
         request: &EncodedRequest,
         until: Instant,
     ) -> Result<Bytes, Status> {
-        let endpoint = if request.method == Follow::METHOD {
+        let endpoint = if [Follow::METHOD, WriteBack::METHOD].contains(&request.method) {
             &self.for_terms
         } else {
             &self.endpoint

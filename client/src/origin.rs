@@ -236,6 +236,7 @@ impl Origins {
             chosen: AtomicU64::new(0),
             sent: Mutex::new(sent.collect()),
             appended: appended.map_or_else(OnceLock::new, OnceLock::from),
+            deferred: OnceLock::new(),
         }))
     }
 }
@@ -254,6 +255,8 @@ pub struct Origin {
     /// used again, which happens only after the end of the operation.
     sent: Mutex<Vec<Sent>>,
     appended: OnceLock<Appended>,
+    /// See `keep_deferred`.
+    deferred: OnceLock<Arc<HandoverRecord>>,
 }
 
 #[derive(Debug)]
@@ -283,6 +286,12 @@ impl Origin {
             kept: self.handover.keep(Kind::Append, &self.number),
             done: AtomicU64::new(0),
         })
+    }
+
+    /// Keeps the record of the change that the operation has deferred until the operation ends, so
+    /// that the next process does not make it again (protocol DG12).
+    pub fn keep_deferred(&self, record: &Arc<HandoverRecord>) {
+        self.deferred.get_or_init(|| record.clone());
     }
 
     /// An id that no other operation of this client chooses.

@@ -106,6 +106,8 @@ impl Core {
         }
         if options.is_synchronous || options.is_dirsync {
             files.sync_attributes();
+        } else if options.cache && !options.is_sync_on_close {
+            files.defer_changes();
         }
         let users = if options.allows_others() {
             Users::All

@@ -321,6 +321,11 @@ impl Mount {
         let _gone = self.ended.clone().wait_for(Option::is_some).await.is_err();
     }
 
+    /// See `FileSystem::lift_fence`.
+    pub fn lift_fence(&self) -> Option<Unwritten> {
+        self.core.files.lift_fence()
+    }
+
     /// See `FileSystem::write_all`. Returns `None` if the mount is ending: then the result of
     /// [`wait`](Self::wait) counts.
     pub async fn write_all(&self) -> Option<Vec<Unwritten>> {

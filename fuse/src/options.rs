@@ -25,8 +25,10 @@ pub struct MountOptions {
     pub locks: LockScope,
     /// Whether writes and changes of attributes are durable when their system call returns.
     pub is_synchronous: bool,
-    /// Changes of attributes are durable when they return, as those of names always are.
+    /// Changes of names and attributes are durable when they return.
     pub is_dirsync: bool,
+    /// Each close waits until its file is stored, also if other hosts cannot see the file yet.
+    pub is_sync_on_close: bool,
     /// The mount has leases, so that names and attributes are cached.
     pub cache: bool,
     /// Threads that take requests from the kernel; 0 chooses by the number of processors.
@@ -87,6 +89,7 @@ impl Default for MountOptions {
             locks: LockScope::Cluster,
             is_synchronous: false,
             is_dirsync: false,
+            is_sync_on_close: false,
             cache: true,
             threads: 0,
             background_max: 128,
@@ -186,7 +189,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "sync_on_close",
         None,
-        "has no effect, because each close waits until the data is stored",
+        "each close waits until its file is stored, also if the file is new",
     ),
     (
         "sync",
@@ -196,7 +199,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "dirsync",
         None,
-        "changes of attributes are durable when they return, as those of names always are",
+        "each change of names or attributes is durable when it returns",
     ),
     ("async", None, "the opposite of `sync` (default)"),
     (
@@ -383,6 +386,7 @@ impl MountOptions {
             "overmount" => self.may_overmount = true,
             "hard" => self.soft = None,
             "async" => self.is_synchronous = false,
+            "sync_on_close" => self.is_sync_on_close = true,
             _ => {}
         }
     }

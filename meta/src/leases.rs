@@ -4,13 +4,14 @@
 //! `table` knows who may know what. `recent` knows which changes a reply may lack. `store` finds
 //! out what a transaction changes, and makes its commit wait until all others have been told. So no
 //! operation can forget to tell them. During an upgrade, `recall` waits in the same way for the
-//! write leases of 0.3.0.
+//! write leases of 0.3.0. `delegations` waits for mounts that have changes in their logs.
 //!
 //! If several servers share the store, each keeps the leases of its own clients in this way.
 //! `marks` in the store say which other servers a change has to tell (`shared`), and `homes` says
 //! which server has the term of a client.
 
 mod busy;
+mod delegations;
 mod earlier;
 mod homes;
 mod marks;
@@ -102,6 +103,7 @@ pub struct LeaseServer {
     marked: Notify,
     readers: Arc<Readers>,
     questions: Questions,
+    recalls: delegations::Recalls,
     /// See `end_recalls`.
     has_no_write_leases: AtomicBool,
     /// Set if several servers share the store.
@@ -135,9 +137,10 @@ pub(crate) struct Announced<'a> {
 }
 
 fn unexpected(author: Option<Changer>, facts: &[Fact]) -> Vec<Fact> {
-    let expected = author.and_then(|author| author.expected);
     let removed = facts.iter().filter_map(|fact| match fact {
-        Fact::File(inode) if expected != Some(*inode) => Some(Fact::Inode(*inode)),
+        Fact::File(inode) if !author.is_some_and(|it| it.expects(*inode)) => {
+            Some(Fact::Inode(*inode))
+        }
         _ => None,
     });
     removed.collect()
@@ -182,6 +185,7 @@ impl LeaseServer {
             marked: Notify::new(),
             readers: Arc::default(),
             questions: Questions::default(),
+            recalls: delegations::Recalls::default(),
             has_no_write_leases: AtomicBool::new(false),
             peers: OnceLock::new(),
         }

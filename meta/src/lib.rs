@@ -13,6 +13,7 @@
 
 pub mod background;
 pub mod config;
+mod delegations;
 pub mod error;
 pub mod rules;
 mod startup;

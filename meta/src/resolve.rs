@@ -7,6 +7,7 @@
 pub(crate) mod view;
 
 use kv::{ReadMode, Reads, Transaction};
+use types::dentry::flaw_of_name;
 use types::{
     dentry::{Dentry, NAME_LENGTH_MAX},
     id::InodeId,
@@ -26,19 +27,13 @@ use crate::{
 /// # Errors
 /// TooLong, InvalidArgument.
 pub fn check_name(name: &[u8]) -> Result<(), MetaError> {
-    let invalid = |reason| Err(MetaError::InvalidArgument { reason });
     if name.len() > NAME_LENGTH_MAX {
         return Err(MetaError::TooLong {
             what: "a name",
             length: name.len(),
         });
     }
-    match name {
-        b"" => invalid("a name is empty"),
-        b"." | b".." => invalid("`.` and `..` cannot be used as names"),
-        _ if name.contains(&b'/') || name.contains(&0) => invalid("a name contains / or NUL"),
-        _ => Ok(()),
-    }
+    flaw_of_name(name).map_or(Ok(()), |reason| Err(MetaError::InvalidArgument { reason }))
 }
 
 /// Checks the names that lead to a directory, and the name after which a page begins, which can be

@@ -4,6 +4,7 @@
 //! `settling`: until it has found that the store is the one that the cluster uses, requests are
 //! refused and the other tasks wait. At the end the store is closed last.
 
+use crate::delegations::sweeper::DelegationSweeper;
 use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{StorageClient, StorageOptions};
@@ -562,12 +563,16 @@ fn start_reports(
     let (quotas, namespace) = (check.quotas.clone(), check.namespace.clone());
     starting.start(settled.then(FilesetReports::new(&namespace, &mgmtd)));
     starting.start(settled.then(LevelWatch::new(&namespace, &mgmtd)));
+    starting.start(settled.then(DelegationSweeper(namespace.clone())));
     starting.report(
         Reports::new(node, kind, mgmtd.clone())
             .hurried_by(check.resumed.clone())
             .measuring(move |details| {
                 details.quotas = quotas.lock().for_report();
                 details.failing_work = namespace.failures.lasting(namespace.env.now());
+                details
+                    .failing_work
+                    .extend(namespace.leases.unanswered_recalls());
                 measured.lock().clone()
             }),
     );

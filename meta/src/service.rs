@@ -17,6 +17,7 @@ mod peers;
 mod rising_clock;
 mod routes;
 pub mod truncate;
+mod write_back;
 
 use std::{
     collections::BTreeSet,
@@ -243,7 +244,7 @@ impl Namespace {
                 inode: inode.id,
                 garbage: Garbage::Truncate,
             };
-            let author = Author::new(caller.client, deadline);
+            let author = Author::of(caller, deadline);
             let finished = self.truncates.finish(inode.id, Some(entry), Some(author));
             let (response, is_new) = match finished.await {
                 // The file was cut and then removed. With an error, the client would cut the file
@@ -424,7 +425,7 @@ impl Namespace {
             }
             Need::Freeze(inode) => {
                 self.freezer
-                    .freeze(&[inode], Some(Author::new(ctx.caller.client, deadline)))
+                    .freeze(&[inode], Some(Author::of(ctx.caller, deadline)))
                     .await?
             }
             Need::Fill(directory) => self.fill(directory, deadline).await?,
@@ -501,6 +502,7 @@ impl Server for Namespace {
             caller,
             node: self.cluster.node(),
             now_ns: self.clock.now(&self.env),
+            deferred_ns: None,
             fresh,
             more_inodes: Vec::new(),
             seed: self.env.random_u64(),

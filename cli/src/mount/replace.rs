@@ -5,6 +5,7 @@
 //! device of the mount. The holder ends the serving process and starts the new program, as after a
 //! crash.
 
+use super::waiters::Waiter;
 use std::{
     fs::File,
     io,
@@ -142,6 +143,17 @@ pub(super) fn replace(dir: &Path) -> anyhow::Result<()> {
     match holder.receive()? {
         Some(Message::Ready) => {
             out::say(&format!("{shown} is served by this version"));
+            match Waiter::connect(&mounted)?.lift_fence()? {
+                Some(discarded) if discarded.is_lost => out::say(&format!(
+                    "{}; it makes changes again",
+                    discarded.status.message
+                )),
+                Some(discarded) => bail!(
+                    "{}; it is still saving their files, so see its log, and run this command again",
+                    discarded.status.message
+                ),
+                None => {}
+            }
             Ok(())
         }
         Some(Message::Refused(reason)) => bail!(

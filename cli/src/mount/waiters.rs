@@ -46,6 +46,8 @@ const LAST_LIMIT: Duration = Duration::from_secs(5);
 const FORCE: u8 = b'!';
 /// In place of a question: the answer is a string with the options of the mount.
 const OPTIONS: u8 = b'o';
+/// Lets a mount that has discarded changes make new ones.
+const LIFT_FENCE: u8 = b'f';
 /// The most files that an error message names.
 const SHOWN_MAX: usize = 20;
 
@@ -166,6 +168,7 @@ async fn talk(
             let answer = match (questions.read_u8().await?, mount) {
                 (OPTIONS, _) => Some(json!(options)),
                 (_, None) => Some(json!([])),
+                (LIFT_FENCE, Some(mount)) => Some(json!(Vec::from_iter(mount.lift_fence()))),
                 (FORCE, Some(mount)) => {
                     mount.force();
                     None
@@ -246,6 +249,12 @@ impl Waiter {
     /// The next answer. Without a question, that is the last one.
     pub(crate) fn answer(&mut self) -> anyhow::Result<Vec<Unwritten>> {
         self.read()
+    }
+
+    /// See `FileSystem::lift_fence`.
+    pub(super) fn lift_fence(&mut self) -> anyhow::Result<Option<Unwritten>> {
+        self.0.get_mut().write_all(&[LIFT_FENCE])?;
+        Ok(self.answer()?.pop())
     }
 
     /// The options with which it was mounted.

@@ -205,6 +205,27 @@ impl Cache {
         })?
     }
 
+    /// The valid attributes of an inode, unless a request of this client is about to change them.
+    pub(crate) fn settled(&self, inode: InodeId) -> Option<Inode> {
+        // First, because the end of a change makes them invalid.
+        (!self.is_changing(inode)).then(|| self.valid(inode, |known, _| known.clone()))?
+    }
+
+    fn is_changing(&self, inode: InodeId) -> bool {
+        self.changes.lock().contains_key(&inode)
+    }
+
+    /// Notes all names of a directory.
+    pub(crate) fn listed(&self, directory: InodeId, all: Names) {
+        let since = all.since;
+        self.names.listed(directory, all, || {
+            !self.is_changing(directory)
+                && !self
+                    .leases
+                    .was_changed_since(&Fact::Inode(directory), since)
+        });
+    }
+
     /// Adds the validity to attributes that an operation has returned. It has begun at `begun`.
     pub fn with_validity(&self, inode: Inode, begun: Since) -> Reply<Inode> {
         let since = self.last_known(inode.id, |known, since| since.filter(|_| *known == inode));
@@ -220,7 +241,7 @@ impl Cache {
     pub fn validity(&self, inode: InodeId, since: Since) -> Duration {
         // After a change, the kernel drops the attributes, and then it could get this answer and
         // keep it.
-        if self.changes.lock().contains_key(&inode) {
+        if self.is_changing(inode) {
             Duration::ZERO
         } else {
             self.leases.left(&Fact::Inode(inode), since)

@@ -2,6 +2,7 @@
 //!
 //! - **Flush**, for each close(2) of a descriptor: waits until the chains have the data and the
 //!   metadata server has the length. **So a file that was closed without an error is stored.**
+//!   Only a file that other hosts cannot see yet is stored later (`delegations`).
 //! - **Release**, after the last use of a handle: ends its session in the background (`sessions`).
 //!   Until then a program can write through a duplicate, a child, a mapping or a ring, so a release
 //!   first stores such writes.
@@ -12,6 +13,7 @@ mod sessions;
 mod unfinished;
 mod upgrade;
 
+use crate::delegations::Deferring;
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -53,6 +55,7 @@ pub(crate) struct Closes {
     ctx: Arc<Context>,
     reports: Arc<Reports>,
     writes: Arc<Writes>,
+    deferring: Arc<Deferring>,
     locks: Arc<Locks>,
     /// The right to end a session.
     ending: Semaphore,
@@ -63,12 +66,14 @@ impl Closes {
         ctx: &Arc<Context>,
         reports: &Arc<Reports>,
         writes: &Arc<Writes>,
+        deferring: &Arc<Deferring>,
         locks: &Arc<Locks>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
             reports: reports.clone(),
             writes: writes.clone(),
+            deferring: deferring.clone(),
             locks: locks.clone(),
             ending: Semaphore::new(ENDING_MAX),
         })
@@ -103,13 +108,21 @@ impl Closes {
             self.locks.release_locks_of(holder).await
         };
         let written = self.ctx.errors.closed(file.inode, &handle.errors);
-        let (handle, at) = (id.0, self.ctx.env().now());
+        let (can_write, handle, at) = (handle.can_write, id.0, self.ctx.env().now());
         file.state
             .apply(|it| it.enter(Phase::Flushed { handle, at }));
-        stored.and(written).and(released)
+        let fenced = if can_write {
+            self.ctx.delegations.check_handle(id)
+        } else {
+            Ok(())
+        };
+        fenced.and(stored).and(written).and(released)
     }
 
     async fn store(&self, file: &Arc<OpenFile>) -> Result<(), Status> {
+        if self.deferring.flush(file) {
+            return Ok(());
+        }
         self.writes.write_back_at_close(file).await?;
         file.state.apply(InodeState::recount_holes);
         self.reports.report_sent(file).await?;
@@ -118,6 +131,16 @@ impl Closes {
 
     /// Releases a handle in the background.
     pub(crate) fn release_later(self: &Arc<Self>, handle: Arc<FileHandle>) {
+        if handle.can_write
+            && !handle.completion.is_unfinished.load(Ordering::Relaxed)
+            && self.deferring.release(&handle)
+        {
+            let inode = handle.file.inode;
+            for session in self.ctx.files.release(inode) {
+                self.end_kept_later(&handle.identity, inode, session);
+            }
+            return;
+        }
         let this = self.clone();
         self.ctx.start_release(handle.file.inode, async move {
             this.release(&handle).await;
@@ -188,6 +211,7 @@ impl Closes {
         }
         self.wait_while_unwritten(ctx.background.idle(), deadline)
             .await;
+        self.wait_while_unwritten(ctx.end_log(), deadline).await;
     }
 
     async fn wait_while_unwritten(&self, done: impl Future<Output = ()>, deadline: Instant) {
@@ -202,7 +226,8 @@ impl Closes {
                 return;
             }
             let has_data = |it: &OpenFile| it.is_dirty() || it.resuming.try_read().is_err();
-            let unwritten = ctx.files.matching(has_data);
+            let mut unwritten = ctx.delegations.unstored();
+            unwritten.extend(ctx.files.matching(has_data).iter().map(|it| it.inode));
             let goes_on = is_hard && !unwritten.is_empty() && ctx.check_connected().is_ok();
             if !goes_on && env.now() >= deadline {
                 return tracing::error!(
@@ -211,7 +236,7 @@ impl Closes {
             }
             if goes_on {
                 let names = unwritten.iter().take(LOGGED_MAX);
-                let names: Vec<_> = names.map(|it| ctx.describe(it.inode)).collect();
+                let names: Vec<_> = names.map(|it| ctx.describe(*it)).collect();
                 tracing::warn!(
                     count = unwritten.len(),
                     files = ?names,

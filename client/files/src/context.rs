@@ -4,6 +4,7 @@
 pub(crate) mod layers;
 pub(crate) mod requests;
 
+use crate::delegations::Delegations;
 use std::{
     collections::BTreeSet,
     ops::Range,
@@ -68,6 +69,7 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) cache: Arc<Cache>,
     pub(crate) page_cache: Option<Arc<dyn PageCache>>,
+    pub(crate) delegations: Delegations,
     pub(crate) files: OpenFiles,
     pub(crate) handles: Handles,
     pub(crate) user_limits: UserLimits,
@@ -115,6 +117,7 @@ impl Context {
             clone_sources: CloneSources::new(&client.handover),
             uses,
             page_cache,
+            delegations: Delegations::new(&client),
             files: OpenFiles::new(&cache, &client.handover),
             cache,
             handles: Handles::new(&client.handover),

@@ -46,6 +46,7 @@
 mod cache;
 mod close;
 mod context;
+mod delegations;
 mod errno;
 mod locks;
 mod metrics;
@@ -346,6 +347,21 @@ impl FileSystem {
     /// From now on, each change of attributes is committed before it returns.
     pub fn sync_attributes(&self) {
         self.parts.may_defer_edits.store(false, Ordering::Relaxed);
+    }
+
+    /// From now on, this client answers changes in directories that it has to itself from memory, and
+    /// commits them in batches (protocol DG1). It has to [follow its leases](Self::follow_leases).
+    ///
+    /// **If its host dies, the last of these changes are lost, unless a `sync` has covered them.**
+    pub fn defer_changes(&self) {
+        self.ctx.delegations.enable(true);
+    }
+
+    /// Lets programs make changes again after this client has discarded some, and returns these
+    /// (protocol DG21). Handles that are open now never write again. If the result is not lost yet,
+    /// files still have to be saved, and nothing has changed.
+    pub fn lift_fence(&self) -> Option<Unwritten> {
+        self.ctx.delegations.lift_fence(self.ctx.handles.new_id().0)
     }
 
     /// Runs `work` as one operation: all its requests to servers share one time limit of 60 s, and

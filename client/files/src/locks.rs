@@ -166,6 +166,7 @@ impl Locks {
     pub(crate) fn writable(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
         self.ctx.client.meta.check_admitted()?;
         let open = self.ctx.handles.file(handle)?;
+        self.ctx.delegations.check_handle(open.id)?;
         let losses = || self.ctx.losses();
         if self.table.has_lost(open.file.inode, losses) {
             Err(lock_has_ended(&open.file))

@@ -1,5 +1,6 @@
 //! The parts of the file layer. Each one uses only those before it, and none knows `FileSystem`.
 
+use crate::delegations::{Deferring, Sender};
 use std::sync::{Arc, atomic::AtomicBool};
 
 use crate::{
@@ -23,6 +24,8 @@ pub(crate) struct Parts {
     pub(crate) reports: Arc<Reports>,
     pub(crate) lock_requests: Arc<LockRequests>,
     pub(crate) writes: Arc<Writes>,
+    pub(crate) deferring: Arc<Deferring>,
+    pub(crate) sender: Arc<Sender>,
     pub(crate) locks: Arc<Locks>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) closes: Arc<Closes>,
@@ -44,11 +47,13 @@ impl Parts {
         let reports = Reports::new(ctx);
         let lock_requests = LockRequests::new(ctx);
         let writes = Writes::new(ctx, &lock_requests, &space, &reports);
+        let deferring = Deferring::new(ctx, &writes);
+        let sender = Sender::new(ctx);
         let locks = Locks::new(ctx, &reports, &lock_requests, Box::new(writes.clone()));
         let quotas = Quotas::new(ctx, &writes);
-        let closes = Closes::new(ctx, &reports, &writes, &locks);
+        let closes = Closes::new(ctx, &reports, &writes, &deferring, &locks);
         let reads = Reads::new(ctx, &reports, &writes);
-        let takeover = Takeover::new(ctx, &reports, &writes, &locks, &closes);
+        let takeover = Takeover::new(ctx, &reports, &writes, &sender, &locks, &closes);
         Arc::new(Self {
             ctx: ctx.clone(),
             usage,
@@ -57,6 +62,8 @@ impl Parts {
             reports,
             lock_requests,
             writes,
+            deferring,
+            sender,
             locks,
             quotas,
             closes,

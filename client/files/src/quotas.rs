@@ -234,9 +234,9 @@ impl Quotas {
         }
         // Not on behalf of the operation, because the reply says nothing about leases and the next
         // process may ask again.
-        let (own, meta) = (Identity::of_client(), &self.ctx.client.meta);
-        let reply = meta.call_until::<Reserve>(&own, &request, self.ctx.deadline()?);
-        let (reserved, now) = (reply.await?, self.ctx.env().now());
+        let own = Identity::of_client();
+        let reserved = operation::without_origin(self.ctx.ask::<Reserve>(&own, &request)).await?;
+        let now = self.ctx.env().now();
         handle.allowance.lock().unlimited_until = reserved.is_none().then_some(now + FRESH);
         let mut state = handle.file.reservation.state.lock();
         state.reserved = reserved.map(|reserved| (request.session, reserved));
@@ -309,7 +309,9 @@ impl Quotas {
             session,
             bytes,
         };
-        if let Err(status) = self.ctx.client.meta.call::<Unreserve>(&own, &request).await {
+        if let Err(status) =
+            operation::without_origin(self.ctx.ask::<Unreserve>(&own, &request)).await
+        {
             tracing::debug!(%inode, %status, "spare bytes stay reserved");
             file.reservation.state.lock().reserved = None;
         }
@@ -348,8 +350,6 @@ impl Quotas {
     /// See `FileSystem::quota`.
     pub(crate) async fn quota(&self, inode: InodeId) -> Result<Option<LimitedDirectory>, Status> {
         let (own, request) = (Identity::of_client(), InodeRequest { inode });
-        let meta = &self.ctx.client.meta;
-        meta.call_until::<GetQuota>(&own, &request, self.ctx.deadline()?)
-            .await
+        self.ctx.ask::<GetQuota>(&own, &request).await
     }
 }

@@ -260,6 +260,7 @@ impl Reads {
         freshness: Freshness,
     ) -> Result<(ReadParts, Found), Status> {
         let file = &handle.file;
+        self.ctx.until_readable(file.inode).await?;
         if freshness == Freshness::Cached {
             let ctx = &self.ctx;
             let range = offset..offset + length as u64;

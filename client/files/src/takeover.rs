@@ -5,6 +5,7 @@
 //! because a storage node may still run them. Then the data that was not sent goes into the buffer
 //! of this process. Only after that programs can use the file again.
 
+use crate::delegations::Sender;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
@@ -103,6 +104,7 @@ pub(crate) struct Takeover {
     ctx: Arc<Context>,
     reports: Arc<Reports>,
     writes: Arc<Writes>,
+    sender: Arc<Sender>,
     locks: Arc<Locks>,
     closes: Arc<Closes>,
 }
@@ -112,6 +114,7 @@ impl Takeover {
         ctx: &Arc<Context>,
         reports: &Arc<Reports>,
         writes: &Arc<Writes>,
+        sender: &Arc<Sender>,
         locks: &Arc<Locks>,
         closes: &Arc<Closes>,
     ) -> Arc<Self> {
@@ -119,6 +122,7 @@ impl Takeover {
             ctx: ctx.clone(),
             reports: reports.clone(),
             writes: writes.clone(),
+            sender: sender.clone(),
             locks: locks.clone(),
             closes: closes.clone(),
         })
@@ -143,7 +147,9 @@ impl Takeover {
             self.locks.store_locks_later(inode, true);
         }
         let mut orphans = Vec::new();
-        for update in self.ctx.client.storage.begun() {
+        self.sender.resume(repeated);
+        let begun = self.ctx.client.storage.begun().into_iter();
+        for update in begun.filter_map(|it| self.sender.adopt(it)) {
             match left.get_mut(&update.inode()) {
                 Some(left) => left.updates.push(update),
                 None => orphans.push(update),

@@ -85,6 +85,10 @@ pub enum Kind {
     RingLink = 19,
     /// A file or directory that a program has named as the source of a clone.
     CloneSource = 25,
+    /// The epoch of the write-back log, and whether the mount is fenced.
+    Epoch = 26,
+    /// An entry of the write-back log.
+    LogEntry = 27,
 }
 
 /// Numbers that the next process continues.

@@ -35,6 +35,7 @@ pub use self::{
     },
     encoding::{codec, extension, rare},
     namespace::{
-        acl, data_set, dentry, fileset, inode, layer, lease, limit, lock, session, upload, user,
+        acl, data_set, dentry, fileset, inode, layer, lease, limit, lock, ownership, session,
+        upload, user,
     },
 };

@@ -9,6 +9,7 @@ pub mod layer;
 pub mod lease;
 pub mod limit;
 pub mod lock;
+pub mod ownership;
 pub mod session;
 pub mod upload;
 pub mod user;

@@ -1,8 +1,8 @@
 //! Removes orphaned chunks, which no inode owns (protocol N7). A client leaves them behind when it
 //! hangs for longer than its sessions last, and then writes to a file that was removed meanwhile.
 //!
-//! Removing chunks of a live file would lose data. A chunk is written after its inode was stored.
-//! So a chunk without an inode belongs to a removed file, or this store has lost the inode because
+//! Removing chunks of a live file would lose data. A chunk is written after its inode was stored,
+//! or while its id is reserved (protocol DG13). So any other chunk without an inode belongs to a removed file, or this store has lost the inode because
 //! it is new or an old copy. The store knows which inode ids it has had (`inode_ids`); only chunks
 //! of those are removed.
 
@@ -183,6 +183,9 @@ impl OrphanRemover {
                 // In the same transaction, because a file from the trash gets its inode back when
                 // it loses its reference.
                 if found.await?.is_none()
+                    && store::delegation::reserved_for(txn, *inode)
+                        .await?
+                        .is_none()
                     && references::holders(txn, *inode, ReadMode::Snapshot)
                         .await?
                         .is_empty()

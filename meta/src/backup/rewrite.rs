@@ -29,6 +29,9 @@ pub(super) struct Rewriter {
     lost_layers: BTreeSet<InodeId>,
     /// The references that files do not need any more. Their keys follow those of the inodes.
     cut_off: BTreeSet<(InodeId, ReferenceHolder)>,
+    /// For the key of a block of ids, the position of its first reserved id. These keys follow those
+    /// of the delegations.
+    reserved: BTreeMap<Vec<u8>, u64>,
     paths: Paths,
     lacking: Vec<(Loss, Vec<u8>)>,
     changed: u64,
@@ -42,6 +45,7 @@ impl Rewriter {
             outdated: changes.outdated,
             lost_layers: changes.lost_layers,
             cut_off: BTreeSet::new(),
+            reserved: BTreeMap::new(),
             paths: Paths::default(),
             lacking: Vec::new(),
             changed: 0,
@@ -61,7 +65,25 @@ impl Rewriter {
     }
 
     pub(super) fn write(&mut self, txn: &mut dyn Transaction, key: &[u8], value: &[u8]) {
+        // Files may have got reserved ids after the backup. Their chunks must not count as orphans.
+        if let Some(first) = self.reserved.get(key) {
+            let count = value.try_into().map_or(0, u64::from_le_bytes);
+            return txn.set(key, &count.min(*first).to_le_bytes());
+        }
         match record::read(key, value) {
+            // A restore ends all epochs (protocol DG19).
+            Ok(Record::Delegation(reserved)) => {
+                if let Some((block, first)) = reserved
+                    .and_then(|it| it.ids().next())
+                    .map(InodeId::in_block)
+                {
+                    let known = self
+                        .reserved
+                        .entry(store::server::id_block::key(block))
+                        .or_insert(first);
+                    *known = first.min(*known);
+                }
+            }
             Ok(Record::Inode(inode)) => self.write_inode(txn, inode),
             // The truncate was finished after the backup. To repeat it would remove what was
             // written since.

@@ -7,7 +7,7 @@ use kv::Transaction;
 use types::{
     dentry::{Dentry, Name},
     id::InodeId,
-    inode::{FileKind, Inode, InodeData, InodeFlags, Times},
+    inode::{FileKind, Inode, InodeData, InodeFlags},
 };
 
 use crate::{
@@ -61,7 +61,7 @@ pub(crate) async fn give_name(
     if !matches!(naming, Naming::Create) {
         permission::check_copied(&inode)?;
         permission::check_unprotected(&inode)?;
-        inode.times.changed(ctx.now_ns);
+        inode.times.changed(ctx.shown_ns());
     }
     match naming {
         Naming::Create | Naming::Restore => {
@@ -85,7 +85,7 @@ pub(crate) async fn give_name(
     store::inode::store(txn, &inode);
     if !name.is_empty() {
         store::dentry::set(txn, directory, name, Some(&dentry_of(&inode))).await?;
-        store::directory_times::raise(txn, directory.id, ctx.now_ns);
+        store::directory_times::raise(txn, directory.id, ctx.shown_ns());
     }
     match naming {
         Naming::Restore => counting::adopt(txn, &mut inode, directory).await?,
@@ -148,7 +148,7 @@ pub(crate) async fn remove_name(
     directory: &Inode,
     name: &[u8],
 ) -> Result<(), MetaError> {
-    store::directory_times::raise(txn, directory.id, ctx.now_ns);
+    store::directory_times::raise(txn, directory.id, ctx.shown_ns());
     store::dentry::set(txn, directory, name, None).await
 }
 
@@ -215,22 +215,5 @@ fn dentry_of(inode: &Inode) -> Dentry {
 
 /// An inode that has one name.
 pub(crate) fn new_inode(ctx: &Context<'_>, owner: Ownership, data: InodeData) -> Inode {
-    let flags = match data {
-        InodeData::File { .. } => InodeFlags::HOLES_KNOWN,
-        _ => InodeFlags::NONE,
-    };
-    Inode {
-        id: ctx.fresh,
-        uid: owner.uid,
-        gid: owner.gid,
-        mode: owner.mode,
-        nlink: 1,
-        times: Times::new(ctx.now_ns),
-        acls: owner.acls,
-        flags,
-        data_set: None,
-        data,
-        tree: owner.tree,
-        rare: owner.rare,
-    }
+    owner.into_inode(ctx.fresh, ctx.shown_ns(), data)
 }

@@ -244,10 +244,12 @@ impl Namespace {
     pub(crate) async fn settle(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
         let has_time = |needed: Duration| self.env.now() + needed + ANSWER_TIME < deadline;
         self.finish_walk(id, deadline).await?;
+        // Before the pause, because a silent mount keeps its directories for long.
+        let was_delegated = self.recall_directories(id, deadline).await?;
         let has_entries = self.run_own(deadline, move |txn, _| {
             Box::pin(work::has(txn, id, Work::Freeze))
         });
-        if !has_entries.await? {
+        if !has_entries.await? && !was_delegated {
             return Ok(());
         }
         let files = self.busy_files(id, false, deadline).await?;
@@ -291,6 +293,8 @@ impl Namespace {
     }
 
     async fn freeze_all(&self, id: FilesetId, deadline: Instant) -> Result<(), MetaError> {
+        // First, because their logs can add files that are being written.
+        while self.recall_directories(id, deadline).await? {}
         let (files, author) = (
             self.busy_files(id, true, deadline).await?,
             Some(Author::new(ClientId(0), deadline)),

@@ -65,6 +65,7 @@ pub(crate) async fn take(
     for (work, mistake) in [
         (Work::Walk, Mistake::SnapshotDuringWalk),
         (Work::Freeze, Mistake::SnapshotWithWriters),
+        (Work::Delegated, Mistake::SnapshotWithWriters),
     ] {
         if work::has(txn, id, work).await? && !ctx.env.makes_mistake(mistake) {
             return Err(MetaError::Needs(Need::Settle(id)));

@@ -31,7 +31,7 @@ pub(crate) async fn enter(
         return Ok(());
     }
     for (id, fileset) in fileset::load_all(txn, file.filesets()).await? {
-        if fileset.is_paused(ctx.now_ns) {
+        if fileset.is_paused(ctx.now_ns) && ctx.deferred_ns.is_none() {
             return Err(MetaError::Needs(Need::PauseEnd));
         }
         work::store(txn, id, Work::Freeze, file.id, b"");

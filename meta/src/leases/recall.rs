@@ -68,7 +68,7 @@ impl Drop for Opening<'_> {
 
 impl LeaseServer {
     /// Whether clients may still have write leases.
-    pub(super) fn recalls(&self) -> bool {
+    pub(crate) fn recalls(&self) -> bool {
         !self.has_no_write_leases.load(Ordering::Relaxed)
     }
 

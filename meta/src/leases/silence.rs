@@ -131,6 +131,12 @@ impl Silence {
         silence >= SILENCE_LIMIT && was_reachable
     }
 
+    /// For how long a client without a term has been silent while this server could have heard it.
+    pub(super) fn of(&self, client: ClientId) -> Duration {
+        let last = self.ended.get(&client).map_or(self.began, |it| it.last);
+        self.heard.served.saturating_sub(last.served)
+    }
+
     /// How long this server had heard nothing from a client that begins a term, if the client was
     /// cut off. If it had no term of this server before, this is the time since the start, and only
     /// the client knows the rest. The answer stays until the client knows of its term, because

@@ -3,9 +3,11 @@
 //! It finds out what changes by the keys that a transaction writes (`changes`). So it covers all
 //! operations, also those that run in the background. In the same way, it finds the files that a
 //! transaction reads although another client has their write lease. If several servers share the
-//! store, `elsewhere` adds their clients.
+//! store, `elsewhere` adds their clients. `delegated` finds the units that a mount has to return
+//! first.
 
 mod changes;
+mod delegated;
 mod elsewhere;
 
 use std::{
@@ -17,6 +19,8 @@ use std::{
     },
     time::Duration,
 };
+use types::rpc::Caller;
+use types::rpc::meta::EPOCH;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -68,6 +72,12 @@ pub(crate) struct Author {
     pub(crate) is_batch: bool,
     /// The inode that the operation may create, if the client has a term. Otherwise 0.
     pub(crate) fresh: InodeId,
+    /// The inode that the operation may create, or 0.
+    pub(crate) made: InodeId,
+    /// See `types::rpc::meta::EPOCH`.
+    pub(crate) epoch: Option<u64>,
+    /// The transaction commits entries of a write-back log, so it waits for no delegation.
+    pub(crate) is_write_back: bool,
 }
 
 impl Author {
@@ -80,6 +90,18 @@ impl Author {
             is_read: false,
             is_batch: false,
             fresh: InodeId(0),
+            made: InodeId(0),
+            epoch: None,
+            is_write_back: false,
+        }
+    }
+
+    /// The author of a request.
+    pub(crate) fn of(caller: &Caller, deadline: Instant) -> Self {
+        Self {
+            // A damaged tag only costs a recall.
+            epoch: caller.fields.extensions.get(&EPOCH).unwrap_or_default(),
+            ..Self::new(caller.client, deadline)
         }
     }
 
@@ -119,6 +141,8 @@ struct Scope {
     /// Servers whose clients have answered with sessions. They are told `Done` when these are
     /// stored.
     answered: Mutex<Vec<Pending>>,
+    /// The delegations that the last one has met, if it has not tried to commit.
+    met: Mutex<delegated::Met>,
 }
 
 impl Scope {
@@ -140,6 +164,7 @@ impl Scope {
             has_marked: AtomicBool::new(false),
             ended: Mutex::default(),
             answered: Mutex::default(),
+            met: Mutex::default(),
         })
     }
 }
@@ -174,6 +199,13 @@ impl LeasedKv {
         self.scope.has_old.load(Relaxed)
     }
 
+    /// To be called when an operation has failed. Recalls the delegations that it has met, and
+    /// returns whether it has to run again.
+    pub(crate) async fn recall_after_failure(&self) -> Result<bool, MetaError> {
+        let met = std::mem::take(&mut *self.scope.met.lock());
+        Ok(!met.is_empty() && Box::pin(met.recall(&self.scope)).await?)
+    }
+
     fn wrap(scope: &Arc<Scope>, inner: Box<dyn Transaction>) -> Box<LeasedTransaction> {
         Box::new(LeasedTransaction {
             begun: scope.leases.ended_leases(),
@@ -183,6 +215,8 @@ impl LeasedKv {
             read: SmallVec::new(),
             opened: Vec::new(),
             changes: Changes::default(),
+            groups: delegated::Groups::new(),
+            met: delegated::Met::default(),
         })
     }
 }
@@ -224,6 +258,8 @@ struct LeasedTransaction {
     read: SmallVec<[InodeId; 4]>,
     opened: Vec<InodeId>,
     changes: Changes,
+    groups: delegated::Groups,
+    met: delegated::Met,
     /// Set if several servers share the store.
     elsewhere: Option<Box<Elsewhere>>,
 }
@@ -239,6 +275,21 @@ fn as_kv(error: MetaError) -> KvError {
 }
 
 impl LeasedTransaction {
+    fn get_leased<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
+        if self.elsewhere.is_some() {
+            return Read::later(self.get_shared(key, mode));
+        }
+        if let (Some(author), Some((inode, _))) =
+            (self.scope.recaller, split_inode_key(inode::PREFIX, key))
+        {
+            self.read.push(inode);
+            if self.scope.leases.has_earlier(author.client) {
+                return Read::later(self.get_assuming(author.client, inode, mode));
+            }
+        }
+        self.inner.get(key, mode)
+    }
+
     /// Reads an inode whose writer may have a lease of the previous server.
     async fn get_assuming(
         &mut self,
@@ -364,18 +415,11 @@ impl LeasedTransaction {
 #[async_trait]
 impl Transaction for LeasedTransaction {
     fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
-        if self.elsewhere.is_some() {
-            return Read::later(self.get_shared(key, mode));
+        if self.may_recall(key) {
+            Read::later(self.get_recalling(key, mode))
+        } else {
+            self.get_leased(key, mode)
         }
-        if let (Some(author), Some((inode, _))) =
-            (self.scope.recaller, split_inode_key(inode::PREFIX, key))
-        {
-            self.read.push(inode);
-            if self.scope.leases.has_earlier(author.client) {
-                return Read::later(self.get_assuming(author.client, inode, mode));
-            }
-        }
-        self.inner.get(key, mode)
     }
 
     fn is_remote(&self) -> bool {
@@ -413,6 +457,9 @@ impl Transaction for LeasedTransaction {
         options: RangeOptions,
         mode: ReadMode,
     ) -> futures::future::BoxFuture<'b, Result<RangePage, KvError>> {
+        if !self.met.is_empty() {
+            self.met.note_names(&range.begin);
+        }
         self.inner.get_range(range, options, mode)
     }
 
@@ -465,9 +512,11 @@ impl Transaction for LeasedTransaction {
 
     async fn commit(&mut self) -> Result<CommitVersion, KvError> {
         // Such a removal frees nothing, so it must not use up the reserve (protocol HI7).
-        if self.changes.saves && self.scope.kv.is_short() {
+        let is_write_back = self.scope.author.is_some_and(|it| it.is_write_back);
+        if self.changes.saves && self.scope.kv.is_short() && !is_write_back {
             return Err(KvError::Full);
         }
+        self.check_delegations().await?;
         self.commit_recalling().await
     }
 }

@@ -425,6 +425,27 @@ impl Table {
         !self.current.contains_key(&client) && self.silence.is_gone(client)
     }
 
+    /// For how long this server has not heard a client. Zero while the client has a term.
+    pub(super) fn silence_of(&mut self, client: ClientId, now: Instant) -> Duration {
+        self.hears(now);
+        if self.current.contains_key(&client) {
+            Duration::ZERO
+        } else {
+            self.silence.of(client)
+        }
+    }
+
+    /// Prolongs the present term of a client no more.
+    pub(super) fn end_term(&mut self, client: ClientId) {
+        if let Some(term) = self
+            .current
+            .get(&client)
+            .and_then(|id| self.terms.get_mut(id))
+        {
+            term.is_last = true;
+        }
+    }
+
     /// Notes that this server answers for a client from now on. `before` is its record until now.
     pub(super) fn arrived(&mut self, client: ClientId, before: Option<Home>, now: Instant) {
         if before.is_some_and(|home| Some(home.process) == self.process)

@@ -46,6 +46,9 @@ pub struct Context<'a> {
     pub node: NodeId,
     /// The wall clock, for times in inodes.
     pub now_ns: u64,
+    /// Set for an entry of a write-back log: the time that programs have seen. Such a change waits
+    /// for no quota and no pause (protocol DG6).
+    pub deferred_ns: Option<u64>,
     /// The id for an inode that the operation creates.
     pub fresh: InodeId,
     /// Ids for further inodes: the answer to `Need::Inodes`.
@@ -113,6 +116,11 @@ impl Context<'_> {
             hides_names: AtomicBool::new(false),
             ..*self
         }
+    }
+
+    /// The time that new and changed names get.
+    pub(crate) fn shown_ns(&self) -> u64 {
+        self.deferred_ns.unwrap_or(self.now_ns)
     }
 
     /// The user on whose behalf the operation runs.

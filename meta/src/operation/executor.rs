@@ -7,6 +7,7 @@
 //! The loop knows an operation only as `dyn Attempt`. Otherwise it would be compiled for each of
 //! about ninety operations.
 
+use kv::AsKvError;
 use std::{
     pin::pin,
     sync::{
@@ -142,6 +143,13 @@ async fn commit(
             });
             trace::waiting("transaction", pin!(run)).await
         };
+        if result.as_ref().is_err_and(|it| it.as_kv_error().is_none()) {
+            match kv.recall_after_failure().await {
+                Ok(true) => continue,
+                Ok(false) => {}
+                Err(error) => break Err(error),
+            }
+        }
         match (result, succeeded.into_inner()) {
             (Ok(()), succeeded) => break Ok(succeeded),
             (Err(MetaError::Needs(need)), _) if is_single => {

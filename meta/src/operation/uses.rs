@@ -29,7 +29,7 @@ pub trait Using: Rpc {
 
 /// Checks a request of a client with this grant. Returns whether the client may list all
 /// directories that the request names.
-pub(super) async fn check(
+pub(crate) async fn check(
     txn: &mut dyn Transaction,
     grant: &Grant,
     who: &Identity,
@@ -87,6 +87,7 @@ uses! {
     // A session can always end. The operation ignores a report that the grant does not allow.
     Close(it): true, [it.inode => Use::Look];
     SetUnfinished(it): true, [it.inode => Use::Write];
+    RefusedData(it): true, [it.inode => Use::Write];
     Sync(it): true, [it.inode => when(it.length.is_some(), Use::Write)];
     Mkdir(it): false, [it.parent => Use::Change];
     Symlink(it): false, [it.parent => Use::Change];

@@ -8,28 +8,15 @@
 //! (`Groups::CheckedByKernel`). A permission that some group membership would give is granted then,
 //! because the kernel has checked it. What no membership could give is refused here, too.
 
+pub use types::ownership::{MODE_MASK, Ownership, RIGHTS_MASK, SET_GID, SET_UID, STICKY, of_new};
 use types::{
-    acl::Acls,
     dentry::NAME_LENGTH_MAX,
-    id::InodeId,
-    inode::{FileKind, Inode, InodeFlags, RareInode},
-    rare::Rare,
+    inode::{FileKind, Inode, InodeFlags},
+    ownership::{GROUP_EXECUTE, is_sticky_for},
     user::{Identity, Privilege},
 };
 
 use crate::error::MetaError;
-
-/// All bits of a mode.
-pub const MODE_MASK: u32 = 0o7777;
-/// The bits of a mode that an ACL also has.
-pub const RIGHTS_MASK: u32 = 0o777;
-/// setuid
-pub const SET_UID: u32 = 0o4000;
-/// setgid
-pub const SET_GID: u32 = 0o2000;
-/// The sticky bit: only owners can remove names from such a directory.
-pub const STICKY: u32 = 0o1000;
-const GROUP_EXECUTE: u32 = 0o0010;
 
 /// A requested access, as permission bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,67 +152,12 @@ pub fn check_remove_empty(
     }
     check_unprotected(directory)?;
     check_unprotected(victim)?;
-    let owner = who.uid == directory.uid || who.acts_as_owner(victim);
-    if directory.mode & STICKY != 0 && !owner {
+    if is_sticky_for(who, directory, victim) {
         return Err(MetaError::NotPermitted {
             reason: "the directory has the sticky bit, and neither it nor the file belongs to you",
         });
     }
     Ok(())
-}
-
-/// Owner and permissions of a new inode.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ownership {
-    /// Owner.
-    pub uid: u32,
-    /// Group.
-    pub gid: u32,
-    /// Permission bits.
-    pub mode: u32,
-    /// The ACLs.
-    pub acls: Acls,
-    /// The tree of its directory.
-    pub tree: Option<InodeId>,
-    /// The rare fields that it inherits.
-    pub rare: Rare<RareInode>,
-}
-
-/// Owner and permissions of what `who` creates in `parent`, from the requested mode and the umask.
-/// A default ACL of the directory replaces the umask. In a setgid directory new inodes get the
-/// directory's group, and subdirectories also its setgid bit.
-pub fn of_new(who: &Identity, parent: &Inode, kind: FileKind, mode: u32, umask: u32) -> Ownership {
-    let mut acls = Acls::default();
-    let mut mode = mode & MODE_MASK;
-    match &parent.acls.default {
-        Some(default) if kind != FileKind::Symlink => {
-            let acl = default.for_new(mode);
-            mode = mode & !RIGHTS_MASK | acl.mode;
-            acls.access = acl.extended;
-            acls.default = (kind == FileKind::Directory).then(|| default.clone());
-        }
-        _ => mode &= !umask,
-    }
-    let mut gid = who.gid;
-    if parent.mode & SET_GID != 0 {
-        gid = parent.gid;
-        if kind == FileKind::Directory {
-            mode |= SET_GID;
-        }
-    }
-    let outsider = !who.has_for_group(Privilege::KeepSetId, gid) && !who.is_member(gid);
-    let runs_as_group = SET_GID | GROUP_EXECUTE;
-    if kind == FileKind::File && outsider && mode & runs_as_group == runs_as_group {
-        mode &= !SET_GID;
-    }
-    Ownership {
-        uid: who.uid,
-        gid,
-        mode,
-        acls,
-        tree: parent.tree,
-        rare: parent.inherited(),
-    }
 }
 
 /// The mode of an inode after its content or owner has changed. A file loses its setuid bit, and

@@ -154,7 +154,9 @@ impl Namespace {
             reading: plan.reading,
             is_read: plan.is_read,
             fresh: asking.map_or(InodeId(0), |_| fresh),
-            ..Author::new(client, deadline)
+            made: fresh,
+            client,
+            ..Author::of(caller, deadline)
         };
         if author.reading == Reading::Names && !self.leases.has_term(caller.client) {
             // A library client lists a directory for the attributes.

@@ -26,6 +26,12 @@ use crate::{
     store,
 };
 
+/// The rights of a mount to the chunks of the ids that it has reserved (protocol DG13).
+pub(super) const NEW_FILE: Rights = Rights {
+    read: true,
+    write: true,
+};
+
 /// Adds to a reply the capabilities of a client for those of these inodes that it may read or
 /// write.
 pub(super) fn attach(
@@ -106,6 +112,10 @@ async fn get(
         return Ok(None);
     };
     let (caller, deadline, id) = (&incoming.caller, incoming.deadline, request.inode);
+    let reserved = store::delegation::reserved_for(&mut *namespace.kv.begin(), layer).await?;
+    if reserved.is_some_and(|it| it.client == caller.client) {
+        return issue(namespace, client, layer, NEW_FILE);
+    }
     let inode = namespace
         .run::<GetAttr>(caller, deadline, &InodeRequest { inode: id })
         .await?;
@@ -119,7 +129,7 @@ async fn get(
     let mut rights = plain_rights(client, &inode);
     if request.writes && rights != grant::rights(&client.grant, &inode) {
         let ctx = namespace.context(caller, InodeId(0));
-        let author = Some(crate::leases::Author::new(caller.client, deadline));
+        let author = Some(crate::leases::Author::of(caller, deadline));
         let (kv, now_ns) = (
             namespace.kv.on_behalf_of(author, &ctx.open_elsewhere),
             ctx.now_ns,
@@ -137,11 +147,21 @@ async fn get(
             .iter()
             .any(|it| !it.runs && it.client.key_part() == caller.client.key_part());
     }
-    let issued = client.issue(
+    issue(
+        namespace,
+        client,
         layer,
         to_layer(rights, &inode, layer, is_known),
-        namespace.env.now(),
-    );
+    )
+}
+
+fn issue(
+    namespace: &Namespace,
+    client: &Limited,
+    layer: InodeId,
+    rights: Rights,
+) -> Result<Option<Capability>, Status> {
+    let issued = client.issue(layer, rights, namespace.env.now());
     let message = "this metadata server has not got the secret for capabilities from a manager yet";
     issued
         .map(Some)

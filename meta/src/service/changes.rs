@@ -130,7 +130,11 @@ impl Namespace {
     ) -> Option<Vec<Inode>> {
         let client = changes.first()?.0.client;
         let is_author = changes.iter().all(|(other, _)| other.client == client);
-        let author = Author::new(if is_author { client } else { ClientId(0) }, deadline);
+        let mut author = Author::new(if is_author { client } else { ClientId(0) }, deadline);
+        author.epoch = changes
+            .iter()
+            .filter_map(|(it, _)| Author::of(it, deadline).epoch)
+            .min();
         // On a shared store, only the transaction can find out whether another client has a write
         // lease.
         let author = (is_author || self.leases.peers().is_some()).then_some(author);

@@ -91,8 +91,25 @@ impl InodeIds {
         client: Option<ClientId>,
         deadline: Instant,
     ) -> Result<InodeId, MetaError> {
+        self.take(|| self.next_in_block(client), deadline).await
+    }
+
+    /// Returns the number of a group whose ids were never used before.
+    ///
+    /// # Errors
+    /// As `next`.
+    pub(crate) async fn next_group(&self, deadline: Instant) -> Result<u64, MetaError> {
+        let first = self.take(|| self.begin_group(), deadline).await?;
+        Ok(first.0 / NEIGHBOURS)
+    }
+
+    async fn take(
+        &self,
+        next: impl Fn() -> Option<InodeId>,
+        deadline: Instant,
+    ) -> Result<InodeId, MetaError> {
         loop {
-            if let Some(id) = self.next_in_block(client) {
+            if let Some(id) = next() {
                 return Ok(id);
             }
             let _taking = self.taking.lock().await;
@@ -108,10 +125,16 @@ impl InodeIds {
         if let Some(id) = groups.get_mut(&client).and_then(Iterator::next) {
             return Some(InodeId(id));
         }
+        let id = self.begin_group()?;
+        groups.insert(client, id.0 + 1..id.0 + NEIGHBOURS);
+        Some(id)
+    }
+
+    /// The first id of the next group in the block.
+    fn begin_group(&self) -> Option<InodeId> {
         let mut current = self.block.lock();
         let block = current.as_mut()?;
         let id = InodeId(block.number * InodeId::BLOCK + block.next);
-        groups.insert(client, id.0 + 1..id.0 + NEIGHBOURS);
         block.next += NEIGHBOURS;
         if block.next == InodeId::BLOCK {
             self.used_up.lock().extend(current.take());

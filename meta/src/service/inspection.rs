@@ -33,13 +33,7 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .on::<FindGone, _>(async |namespace, ids, _| Ok(find_gone(&namespace, &ids).await?))
         .on::<IsLayerUsed, _>(async |namespace, request, incoming| {
             check_caller(&incoming.caller)?;
-            let holders = store::filesets::references::holders(
-                &mut *namespace.kv.begin(),
-                request.inode,
-                ReadMode::Snapshot,
-            )
-            .await?;
-            Ok(!holders.is_empty())
+            Ok(is_layer_used(&mut *namespace.kv.begin(), request.inode).await?)
         })
         .on::<BeginCheck, _>(async |namespace, (), incoming| {
             let begun = namespace
@@ -82,10 +76,23 @@ async fn is_gone(txn: &mut dyn Transaction, id: InodeId) -> Result<bool, MetaErr
         .await?
         .is_some_and(|it| !it.has_layers());
     Ok(!is_ordinary
+        && store::delegation::reserved_for(txn, id).await?.is_none()
         && store::filesets::references::holders(txn, id, mode)
             .await?
             .is_empty()
         && txn.get(&block, mode).await?.is_some())
+}
+
+async fn is_layer_used(txn: &mut dyn Transaction, id: InodeId) -> Result<bool, MetaError> {
+    let mode = ReadMode::Snapshot;
+    // A reserved id may have got its inode since the caller has asked for that.
+    Ok(!store::filesets::references::holders(txn, id, mode)
+        .await?
+        .is_empty()
+        || store::delegation::reserved_for(txn, id).await?.is_some()
+        || store::inode::load(txn, id, mode)
+            .await?
+            .is_some_and(|it| it.stack().has(id)))
 }
 
 async fn inspect(namespace: &Namespace, id: InodeId) -> Result<Option<FileState>, MetaError> {

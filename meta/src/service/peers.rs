@@ -2,6 +2,7 @@
 //! and the requests that operations send outside of their transactions.
 
 use std::{collections::BTreeMap, sync::Arc};
+use types::rpc::meta::RecallUnits;
 
 use common::env::{Instant, Mistake};
 use futures::future::join_all;
@@ -214,6 +215,11 @@ pub(super) fn routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
                 .answer_recall(&request, incoming.deadline)
                 .await;
             answered.map_err(|error| MetaError::from(error).into())
+        })
+        .on::<RecallUnits, _>(async |namespace, request, _| {
+            namespace.shared()?;
+            let silence = namespace.leases.recall_here(&request);
+            Ok(silence.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)))
         })
         .on::<Ask, _>(async |namespace, request, incoming| {
             Ok(namespace.ask(None, request, incoming.deadline).await)

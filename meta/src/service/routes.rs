@@ -1,6 +1,7 @@
 //! Routes requests from the network to the operations.
 
 use std::sync::Arc;
+use types::rpc::meta::RefusedData;
 
 use net::Router;
 use types::{
@@ -39,6 +40,7 @@ pub fn router(namespace: &Arc<Namespace>) -> Router {
         .merge(fileset_routes(namespace))
         .merge(leasing::routes(namespace))
         .merge(peers::routes(namespace))
+        .merge(super::write_back::routes(namespace))
 }
 
 /// Routes the requests about names, attributes, trees and data sets.
@@ -95,6 +97,7 @@ fn file_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .operation::<ListUploaded>()
         .operation::<GetWriters>()
         .operation::<SetUnfinished>()
+        .operation::<RefusedData>()
         .on::<StatFs, _>(async |namespace, (), incoming| {
             let (caller, deadline) = (&incoming.caller, incoming.deadline);
             let result = namespace.stat_fs(caller, deadline).await;

@@ -6,6 +6,7 @@
 //! with the 8 bytes of `ReferenceHolder::copy`.
 
 use kv::{KeyRange, ReadMode, Transaction};
+use types::id::SessionId;
 use types::{
     id::InodeId,
     inode::Inode,
@@ -27,6 +28,25 @@ pub fn key(inode: InodeId) -> [u8; 12] {
 /// Whether the mark is set.
 pub async fn is_set(txn: &mut dyn Transaction, inode: InodeId) -> Result<bool, MetaError> {
     Ok(txn.get(&key(inode), ReadMode::Snapshot).await?.is_some())
+}
+
+/// The session that a marked file has while a mount still tries to store its data (protocol DG15).
+pub(crate) const REFUSED_DATA: SessionId = SessionId(1);
+
+/// Refuses to change the content of such a file, because that data would replace the change.
+pub(crate) async fn check_no_refused_data(
+    txn: &mut dyn Transaction,
+    inode: &Inode,
+) -> Result<(), MetaError> {
+    if inode.has_extras()
+        && super::session::load(txn, inode.id, REFUSED_DATA)
+            .await?
+            .is_some()
+        && is_set(txn, inode.id).await?
+    {
+        return Err(MetaError::DataLost { inode: inode.id });
+    }
+    Ok(())
 }
 
 /// Sets the mark. The caller stores the inode.

@@ -41,7 +41,7 @@ pub(super) const TABLE: Table<LimitId, Limits> = Table::new(LIMITS);
 pub const COUNTS: Table<LimitId, Count> = Table::new(*b"LCNT");
 /// It sorts before `MEMBER`, so a restore has written the counters when it corrects a member.
 pub(super) const COUNTER: [u8; 4] = *b"LNUM";
-pub(super) const MEMBER: [u8; 4] = *b"MEMB";
+pub(crate) const MEMBER: [u8; 4] = *b"MEMB";
 pub(super) const LAST_USE: [u8; 4] = *b"LRUS";
 pub(super) const HELD: [u8; 4] = *b"LHLD";
 pub(super) const EMPTIED: [u8; 4] = *b"LEMP";

@@ -11,7 +11,7 @@ use types::{
 use super::{bad_key, decode, inode_key, split_inode_key};
 use crate::error::MetaError;
 
-pub(super) const PREFIX: [u8; 4] = *b"LOCK";
+pub(crate) const PREFIX: [u8; 4] = *b"LOCK";
 
 /// The key of a number that changes whenever a client renews its locks (protocol HM4).
 pub(crate) const RENEWALS: [u8; 4] = *b"LKRN";

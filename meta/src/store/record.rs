@@ -1,5 +1,7 @@
 //! Decodes any record of the store, for checks and backups, which read all of them.
 
+use super::delegation::{EPOCHS, GROUPS};
+use types::rpc::meta::ReservedIds;
 use types::{
     codec::DecodeError,
     data_set::DataSet,
@@ -116,6 +118,8 @@ pub enum Record {
     Task(Task),
     /// A quota, a cache or an upload of this directory.
     Policy(InodeId, Policy),
+    /// An epoch of a mount or its delegations, with the unused ids that it has reserved.
+    Delegation(Option<ReservedIds>),
     /// A record that does not refer to an inode.
     Other,
 }
@@ -181,6 +185,10 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<Record, MetaError> {
         limit::COUNTER => {
             limit::read_counter(key, value).map(|(id, part)| Record::Used(id, part))?
         }
+        _ if *prefix == GROUPS.prefix => {
+            Record::Delegation(GROUPS.read(key, value)?.1.reserved().map(|it| it.1.clone()))
+        }
+        _ if *prefix == EPOCHS.prefix => Record::Delegation(None),
         _ if OTHER_PREFIXES.contains(prefix) => Record::Other,
         _ => return read_of_fileset(*prefix, key, value),
     })

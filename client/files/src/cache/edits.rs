@@ -57,7 +57,7 @@ impl Edits {
                 EditChange::Acl(_) if !keeps_mode => {
                     edit.change = EditChange::Attributes(AttrChange::default());
                 }
-                EditChange::Acl(_) | EditChange::Xattr(..) => {}
+                EditChange::Acl(_) | EditChange::Xattr(..) | EditChange::DefaultAcl(_) => {}
             }
         }
     }

@@ -1,6 +1,7 @@
 //! What the names in directories lead to. With leases, the kernel asks for each name of a path
 //! again and again, and gets its answers from here.
 
+use std::collections::BTreeMap;
 use std::{
     collections::{HashMap, hash_map::Entry},
     time::Duration,
@@ -21,6 +22,8 @@ const NAMES_MAX: usize = 1_000_000;
 /// Names that are gone are dropped when the table has doubled, and grown by so many more.
 const SWEEP_AFTER: usize = 4096;
 
+/// A directory without names is not dropped for this long.
+const EMPTY_KEPT: Duration = Duration::from_secs(10);
 /// After so many lookups in a directory that needed a server, the client lists it (protocol LE11).
 /// Programs look for many names that do not exist, for example modules and libraries.
 const LOOKUPS: u32 = 3;
@@ -58,7 +61,8 @@ struct Table {
 #[derive(Debug, Default)]
 struct Directory {
     names: HashMap<Box<[u8]>, Known>,
-    /// Set if all names in it are known since then: it was made here, or listed.
+    /// Set if all names in it are known since then: it was made here, or listed. Each later change of
+    /// this client leaves an entry in `names`.
     complete_since: Option<Since>,
     /// How many lookups in it needed a server.
     lookups: u32,
@@ -152,7 +156,7 @@ impl NameCache {
                 .directories
                 .entry(directory)
                 .or_default()
-                .complete_since = Some(since);
+                .complete_since = Some(since.with_own_changes());
         }
     }
 
@@ -205,8 +209,9 @@ impl NameCache {
         }
     }
 
-    /// Notes all names of a directory.
-    pub(crate) fn listed(&self, directory: InodeId, all: Names) {
+    /// Notes all names of a directory. `is_exact` says whether no change of this client can have
+    /// crossed the listing.
+    pub(super) fn listed(&self, directory: InodeId, all: Names, is_exact: impl FnOnce() -> bool) {
         if !self.leases.are_granted() {
             return;
         }
@@ -233,8 +238,51 @@ impl NameCache {
                 }
             }
         }
-        known.complete_since = Some(since);
+        known.complete_since = Some(if is_exact() {
+            since.with_own_changes()
+        } else {
+            since
+        });
         names.count += 1;
+    }
+
+    /// Whether it is known that a directory has no names.
+    pub(crate) fn is_empty(&self, directory: InodeId) -> bool {
+        let names = self.names.lock();
+        let is_valid = |fact, since| !self.leases.left(&fact, since).is_zero();
+        names.directories.get(&directory).is_some_and(|known| {
+            // A name that another client has added also changes the attributes.
+            let is_complete = |since| {
+                is_valid(Fact::Inode(directory), since) && is_valid(Fact::Names(directory), since)
+            };
+            known.complete_since.is_some_and(is_complete)
+                && known.names.iter().all(|(name, (inode, since))| {
+                    inode.is_none() && is_valid(Fact::Name(directory, name.to_vec()), *since)
+                })
+        })
+    }
+
+    /// What the known names of a directory have led to, in the order of the names. Empty for a large
+    /// directory.
+    pub(crate) fn inodes_in(&self, directory: InodeId) -> Vec<InodeId> {
+        let names = self.names.lock();
+        let known = names
+            .directories
+            .get(&directory)
+            .filter(|it| it.names.len() <= LISTED_MAX);
+        let known = known.into_iter().flat_map(|it| &it.names);
+        let sorted =
+            BTreeMap::from_iter(known.filter_map(|(name, (inode, _))| Some((name, (*inode)?))));
+        sorted.into_values().collect()
+    }
+
+    /// Forgets the names of a directory that is removed.
+    pub(crate) fn forget(&self, directory: InodeId) {
+        let names = &mut *self.names.lock();
+        let known = names.directories.remove(&directory);
+        names.count = names
+            .count
+            .saturating_sub(known.map_or(0, |it| it.names.len()));
     }
 
     /// Notes the end of a change of a name that was made here. `inode` is what it leads to now.
@@ -251,7 +299,12 @@ impl NameCache {
 
     /// Notes that a name was changed here, or may have been.
     pub(crate) fn changed(&self, Name { directory, name }: Name<'_>) {
+        let before = self.leases.asks();
+        // First, because a complete directory says that a name without an entry does not exist.
+        self.knows(Name::new(directory, name), None, before);
         self.leases.changed(&Fact::Name(directory, name.to_vec()));
+        // A sweep may have dropped the entry before it was outdated.
+        self.knows(Name::new(directory, name), None, before);
     }
 
     /// Drops missing and outdated names, and directories without names other than `in_use`.
@@ -262,12 +315,19 @@ impl NameCache {
                 let fact = Fact::Name(*id, name.to_vec());
                 let is_outdated = |since| self.leases.is_outdated(&fact, since);
                 // Without its entry, a valid listing would say that the name does not exist.
-                inode.is_some() && !is_outdated(*since)
-                    || !known.complete_since.is_none_or(is_outdated)
+                if is_outdated(*since) {
+                    !known.complete_since.is_none_or(is_outdated)
+                } else {
+                    inode.is_some()
+                }
             });
             known.names.shrink_to_fit();
-            table.count += known.names.len();
-            !known.names.is_empty() || *id == in_use
+            // Programs make many directories before they fill them.
+            let is_new = known
+                .complete_since
+                .is_some_and(|it| self.leases.now() < it.asked + EMPTY_KEPT);
+            table.count += known.names.len() + usize::from(is_new);
+            !known.names.is_empty() || is_new || *id == in_use
         });
         table.kept = table.count;
         shrink_sparse(&mut table.directories);

@@ -1,14 +1,16 @@
 //! Requests to the metadata servers, within the time limit of the present operation. Attributes in
 //! replies go into the cache.
 
+use crate::delegations::{Order, Ordered};
 use std::time::Duration;
+use types::rpc::Rpc;
+use types::status::Retry;
 
 use client::{MetaClient, Reply};
 use types::{
     id::InodeId,
     inode::Inode,
     rpc::{
-        Rpc,
         meta::{GetAttr, GetWriters, InodeRequest, Lookup, NameRequest},
         mover::{Task, TaskRequest},
     },
@@ -44,7 +46,7 @@ impl Context {
     ///
     /// # Errors
     /// When the file was removed, or this client may not use it any more, or has disconnected.
-    pub(crate) async fn until_answered<M: Rpc>(
+    pub(crate) async fn until_answered<M: Ordered>(
         &self,
         request: &M::Request,
     ) -> Result<M::Response, Status> {
@@ -73,7 +75,7 @@ impl Context {
     }
 
     /// Sends a request to a metadata server.
-    pub(crate) async fn ask<M: Rpc>(
+    pub(crate) async fn ask<M: Ordered>(
         &self,
         identity: &Identity,
         request: &M::Request,
@@ -82,7 +84,7 @@ impl Context {
     }
 
     /// Like `ask`, and also returns since when the result is known.
-    pub(crate) async fn send<M: Rpc>(
+    pub(crate) async fn send<M: Ordered>(
         &self,
         identity: &Identity,
         request: &M::Request,
@@ -92,7 +94,7 @@ impl Context {
     }
 
     /// Sends a request to the metadata server that makes the changes of this inode.
-    pub(crate) async fn ask_owner<M: Rpc>(
+    pub(crate) async fn ask_owner<M: Ordered>(
         &self,
         identity: &Identity,
         inode: InodeId,
@@ -102,33 +104,70 @@ impl Context {
         self.send_to::<M>(&owner, identity, request).await.value
     }
 
-    async fn send_to<M: Rpc>(
+    async fn send_to<M: Ordered>(
         &self,
         meta: &MetaClient,
         identity: &Identity,
         request: &M::Request,
     ) -> Reply<Result<M::Response, Status>> {
-        let meta = meta.on_behalf_of(operation::origin());
-        match self.deadline() {
-            Ok(deadline) => {
+        self.send_in_order::<M>(meta, M::order(request), identity, request, M::others)
+            .await
+    }
+
+    /// Sends a request when the write-back log allows it. `others` is `Ordered::others`.
+    pub(crate) async fn send_in_order<M: Rpc>(
+        &self,
+        meta: &MetaClient,
+        order: Order,
+        identity: &Identity,
+        request: &M::Request,
+        others: fn(&M::Response) -> Vec<&Inode>,
+    ) -> Reply<Result<M::Response, Status>> {
+        let sent = async {
+            let mut passed = self.pass(order).await?;
+            let meta = meta
+                .on_behalf_of(operation::origin())
+                .in_epoch(passed.epoch);
+            let mut has_waited = false;
+            loop {
+                let deadline = self.deadline().inspect_err(|_| passed.note_outcome())?;
                 metrics::awaited(M::NAME);
-                let mut reply = meta
+                let Reply { value, since } = meta
                     .call_leased::<M>(self.leases(), identity, request, deadline)
                     .await;
-                if let Err(Status {
-                    detail: Detail::NeedsCopy(inode),
-                    ..
-                }) = reply.value
-                {
-                    reply.value = Err(Box::pin(self.copy_object(inode)).await);
+                if value.as_ref().err().is_none_or(is_final) {
+                    passed.note_outcome();
                 }
-                reply
+                // Only the reply says which inodes a lookup or a listing has read.
+                match value
+                    .as_ref()
+                    .ok()
+                    .filter(|_| !has_waited)
+                    .and_then(|it| passed.missed(|| others(it)))
+                {
+                    Some(number) => Box::pin(self.until_committed(number)).await?,
+                    None => {
+                        return Ok(Reply {
+                            value,
+                            since: passed.since(since),
+                        });
+                    }
+                }
+                has_waited = true;
             }
-            Err(status) => Reply {
-                value: Err(status),
-                since: self.leases().asks(),
-            },
+        };
+        let mut reply = sent.await.unwrap_or_else(|status| Reply {
+            value: Err(status),
+            since: self.leases().asks(),
+        });
+        if let Err(Status {
+            detail: Detail::NeedsCopy(inode),
+            ..
+        }) = reply.value
+        {
+            reply.value = Err(Box::pin(self.copy_object(inode)).await);
         }
+        reply
     }
 
     /// Lets a mover replace a file of a data set by a copy that can be changed (protocol DS24).
@@ -149,7 +188,7 @@ impl Context {
     }
 
     /// Sends a request that returns attributes, and stores them.
-    pub(crate) async fn ask_inode<M: Rpc<Response = Inode>>(
+    pub(crate) async fn ask_inode<M: Ordered<Response = Inode>>(
         &self,
         identity: &Identity,
         request: &M::Request,
@@ -164,7 +203,7 @@ impl Context {
     /// away the lease on a file that is written here, they may write it too. Then the request goes
     /// to the metadata server that combines their reports. Only the server of this client gives a
     /// lease with the reply, and knows the sessions of readers.
-    pub(crate) async fn change_inode<M: Rpc<Response = Inode>>(
+    pub(crate) async fn change_inode<M: Ordered<Response = Inode>>(
         &self,
         identity: &Identity,
         inode: InodeId,
@@ -208,7 +247,7 @@ impl Context {
             .await
     }
 
-    async fn fetch_by<M: Rpc<Request = InodeRequest>>(
+    async fn fetch_by<M: Ordered<Request = InodeRequest>>(
         &self,
         identity: &Identity,
         file: &OpenFile,
@@ -222,4 +261,11 @@ impl Context {
         file.learn(inode_in(&response));
         Ok(response)
     }
+}
+
+/// Whether a server has refused a request, so that it never runs and another one would fail too.
+pub(crate) fn is_final(status: &Status) -> bool {
+    use StatusCode::{Abandoned, Cancelled, DeadlineExceeded, Internal};
+    status.retry() == Retry::Never
+        && ![Abandoned, Cancelled, DeadlineExceeded, Internal].contains(&status.code)
 }

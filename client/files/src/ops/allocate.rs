@@ -88,6 +88,14 @@ impl FileSystem {
             let file = &handle.file;
             let write = self.parts.writes.begin_write(&handle).await?;
             file.check_flags(!allocation.zeroes)?;
+            // Space is not reserved, and the write that follows checks that there is some.
+            if !allocation.zeroes
+                && !allocation.extends
+                && self.parts.deferring.stays_private(file, range.end)
+            {
+                return Ok(());
+            }
+            self.ctx.until_writable(file.inode).await?;
             let file_length = self.parts.writes.settled(identity, file).await?.length();
             let new = range.end.saturating_sub(range.start.max(file_length));
             let reserves = !allocation.zeroes || allocation.extends;

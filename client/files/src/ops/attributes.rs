@@ -1,5 +1,6 @@
 //! Attributes of inodes, and the space of the whole file system.
 
+use crate::delegations::Request;
 use std::sync::Arc;
 
 use client::Reply;
@@ -164,13 +165,21 @@ impl FileSystem {
         })
     }
 
-    /// Defers a change, if that is possible (protocol CL14). Returns the new attributes.
+    /// Defers a change, if that is possible (protocol CL14, DG4). Returns the new attributes.
     pub(super) async fn edit(
         &self,
         identity: &Identity,
         inode: InodeId,
         change: EditChange,
     ) -> Result<Option<Inode>, Status> {
+        if let Some(made) = self
+            .parts
+            .deferring
+            .change(identity, Request::Edit(inode, &change))
+            .await?
+        {
+            return Ok(made.inode);
+        }
         let may_edit = |file: &Arc<OpenFile>| file.state.get(|it| it.accepts_edit(identity));
         let Some(file) = self.ctx.files.get(inode).filter(may_edit) else {
             return Ok(None);

@@ -1,5 +1,6 @@
 //! New files and special files.
 
+use crate::delegations::Request;
 use std::sync::atomic::Ordering;
 
 use client::Reply;
@@ -149,6 +150,20 @@ impl FileSystem {
         identity: &Identity,
         request: &CreateRequest,
     ) -> Result<CreateReply, Status> {
+        if let Some(made) = self
+            .parts
+            .deferring
+            .change(identity, Request::Create(request))
+            .await?
+        {
+            let reserved = made.reserved;
+            let NewName { inode, directory } = made.into_new_name();
+            return Ok(CreateReply {
+                inode,
+                directory: Some(directory),
+                reserved,
+            });
+        }
         let mut change = self
             .ctx
             .cache

@@ -1,5 +1,7 @@
 //! Directories: creating, removing, listing, syncing.
 
+use crate::cache::Names;
+use crate::delegations::Request;
 use client::Since;
 use futures::future::BoxFuture;
 use types::{
@@ -89,6 +91,14 @@ impl FileSystem {
                 mode: mode.permissions(),
                 umask: mode.umask,
             };
+            if let Some(made) = self
+                .parts
+                .deferring
+                .change(identity, Request::Mkdir(&request))
+                .await?
+            {
+                return Ok(made.into_new_name());
+            }
             let made = self
                 .add_name::<Mkdir>(identity, Name::new(parent, name), &request)
                 .await?;
@@ -108,6 +118,14 @@ impl FileSystem {
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
+            if let Some(made) = self
+                .parts
+                .deferring
+                .change(identity, Request::Rmdir(Name::new(parent, name)))
+                .await?
+            {
+                return Ok(made.into_changed_names());
+            }
             let request = NameRequest {
                 parent,
                 name: name.to_vec(),
@@ -196,6 +214,20 @@ impl FileSystem {
             self.parts
                 .prefetch
                 .learn_page(request.inode, &page, reply.since);
+            if request.after.is_empty() && !page.more {
+                let names = page
+                    .entries
+                    .iter()
+                    .map(|it| (it.name.clone(), it.dentry.inode))
+                    .collect();
+                self.ctx.cache.listed(
+                    request.inode,
+                    Names {
+                        names,
+                        since: reply.since,
+                    },
+                );
+            }
             let has_entries = stream.accept(&request, page, reply.since);
             handle.keep(stream);
             if !has_entries {
@@ -247,7 +279,7 @@ impl FileSystem {
         }))
     }
 
-    /// fsync(2) of a directory. Its names are durable already, so this only checks that it exists.
+    /// fsync(2) of a directory: waits for all deferred changes, and checks that it exists.
     ///
     /// # Errors
     /// `Stale` when the directory was removed.
@@ -256,7 +288,10 @@ impl FileSystem {
         identity: &'a Identity,
         inode: InodeId,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        Box::pin(async move { self.parts.reports.sync_inode(identity, inode).await })
+        Box::pin(async move {
+            self.ctx.until_durable(inode).await?;
+            self.parts.reports.sync_inode(identity, inode).await
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! Open files: open, write, flush, sync, close. `read` is a module of its own.
 
+use crate::delegations::Ordered;
 use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use client::{AppendRecord, Reply};
@@ -12,10 +13,7 @@ use handover::{HandoverRecord, Kind};
 use types::{
     id::{InodeId, LockOwner, SessionId},
     inode::Inode,
-    rpc::{
-        Rpc,
-        meta::{CacheUse, Open, OpenRequest, Run, RunRequest},
-    },
+    rpc::meta::{CacheUse, Open, OpenRequest, Run, RunRequest},
     status::{Outcome, Retry, Status, StatusCode},
     user::Identity,
 };
@@ -233,7 +231,7 @@ impl FileSystem {
         request: &M::Request,
     ) -> Result<Reply<Inode>, Status>
     where
-        M: Rpc<Response = Inode>,
+        M: Ordered<Response = Inode>,
     {
         let mut until = None;
         let mut backoff = Backoff::new(ENDING_LIMIT / 50, ENDING_LIMIT / 5);
@@ -361,6 +359,7 @@ impl FileSystem {
             }
             // Otherwise older data could overwrite these bytes later.
             self.parts.writes.write_back(&handle.file).await?;
+            self.ctx.until_writable(handle.file.inode).await?;
             let written = match data {
                 Payload::Buffer(data) if options.appends => {
                     self.append(&handle, offset, data).await?

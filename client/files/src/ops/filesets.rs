@@ -4,6 +4,7 @@
 //! inode: a program could otherwise reach what lies behind a directory that it may not search. For
 //! the source of a clone it shows a secret that it has got from that file or directory.
 
+use crate::delegations::Order;
 use std::{path::Path, time::Duration};
 
 use client::{FilesetRequest, FilesetTransport, Filesets};
@@ -90,7 +91,17 @@ impl FileSystem {
         request: M::Request,
     ) -> Result<Vec<u8>, Status> {
         Ok(codec::encode_body(
-            &self.ctx.ask::<M>(identity, &request).await?,
+            &self
+                .ctx
+                .send_in_order::<M>(
+                    &self.ctx.client.meta,
+                    Order::Recalling,
+                    identity,
+                    &request,
+                    |_| Vec::new(),
+                )
+                .await
+                .value?,
         ))
     }
 

@@ -1,5 +1,6 @@
 //! Names in directories: lookup, link, symlink, unlink, rename.
 
+use crate::delegations::{Order, Ordered, Request};
 use std::sync::{Arc, atomic::Ordering};
 
 use client::Reply;
@@ -8,13 +9,9 @@ use types::{
     dentry::Name,
     id::InodeId,
     inode::{Inode, InodeData},
-    rpc::{
-        Rpc,
-        meta::{
-            ChangedNames, GetAttr, Hold, InodeRequest, Link, LinkRequest, Lookup, LookupAll,
-            NameRequest, NamesRequest, NewName, Rename, RenameMode, RenameRequest, Symlink,
-            SymlinkRequest, Unlink, UnlinkRequest,
-        },
+    rpc::meta::{
+        ChangedNames, Hold, Link, LinkRequest, Lookup, LookupAll, NameRequest, NamesRequest,
+        NewName, Rename, RenameMode, RenameRequest, Symlink, SymlinkRequest, Unlink, UnlinkRequest,
     },
     status::{Detail, Retry, Status, StatusCode},
     user::Identity,
@@ -197,7 +194,7 @@ impl FileSystem {
     }
 
     /// Sends a request that adds a name to a directory, and stores what the reply says.
-    pub(crate) async fn add_name<M: Rpc<Response = NewName>>(
+    pub(crate) async fn add_name<M: Ordered<Response = NewName>>(
         &self,
         identity: &Identity,
         name: Name<'_>,
@@ -225,6 +222,14 @@ impl FileSystem {
         name: &'a [u8],
     ) -> BoxFuture<'a, Result<NewName, Status>> {
         Box::pin(async move {
+            if let Some(made) = self
+                .parts
+                .deferring
+                .change(identity, Request::Link(inode, Name::new(parent, name)))
+                .await?
+            {
+                return Ok(made.into_new_name());
+            }
             let file = self.ctx.files.get(inode);
             if let Some(file) = file.as_ref().filter(|file| file.is_dirty()) {
                 self.parts.writes.report_writes(file).await?;
@@ -271,6 +276,14 @@ impl FileSystem {
                 name: name.to_vec(),
                 target: target.to_vec(),
             };
+            if let Some(made) = self
+                .parts
+                .deferring
+                .change(identity, Request::Symlink(&request))
+                .await?
+            {
+                return Ok(made.into_new_name());
+            }
             Ok(self
                 .add_name::<Symlink>(identity, Name::new(parent, name), &request)
                 .await?
@@ -288,8 +301,8 @@ impl FileSystem {
         inode: InodeId,
     ) -> BoxFuture<'a, Result<Vec<u8>, Status>> {
         Box::pin(async move {
-            let request = InodeRequest { inode };
-            match self.ctx.ask::<GetAttr>(identity, &request).await?.data {
+            // The target of a symlink never changes.
+            match self.stat(identity, inode).await?.value.data {
                 InodeData::Symlink { target } => Ok(target),
                 _ => {
                     let message = format!("inode {inode} is no symlink");
@@ -327,6 +340,17 @@ impl FileSystem {
         is_temporary: bool,
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
+            if let Some(made) = self
+                .parts
+                .deferring
+                .change(
+                    identity,
+                    Request::Unlink(Name::new(parent, name), is_temporary),
+                )
+                .await?
+            {
+                return Ok(made.into_changed_names());
+            }
             let removing = self.removing(identity, parent, name).await;
             let request = UnlinkRequest {
                 parent,
@@ -366,6 +390,12 @@ impl FileSystem {
         mode: RenameMode,
     ) -> BoxFuture<'a, Result<ChangedNames, Status>> {
         Box::pin(async move {
+            let request = Request::Rename(Name::new(parent, name), Name::new(new_parent, new_name));
+            if matches!(mode, RenameMode::Replace | RenameMode::NoReplace)
+                && let Some(made) = self.parts.deferring.change(identity, request).await?
+            {
+                return Ok(made.into_changed_names());
+            }
             let lost = self
                 .parts
                 .writes
@@ -478,7 +508,7 @@ impl FileSystem {
 
     /// Sends a request that changes names. If the metadata server then holds a file, the hold ends
     /// when the file is closed here.
-    pub(super) async fn change_names<M: Rpc<Response = ChangedNames>>(
+    pub(super) async fn change_names<M: Ordered<Response = ChangedNames>>(
         &self,
         identity: &Identity,
         request: M::Request,
@@ -494,16 +524,38 @@ impl FileSystem {
             Changed::Moves(from, to) => (from, Some(to), false),
         };
         let is_one_directory = second.is_some_and(|second| second.directory == first.directory);
+        let names = [Some(first), second];
         let mut first = self.ctx.cache.change_name(first);
         let mut second = second.map(|name| self.ctx.cache.change_name(name));
         if is_one_directory && let Some(second) = &mut second {
             second.only_name();
         }
+        // The mount must defer nothing on the inodes that lose a name. The names do not change from
+        // here on, so it either knows these inodes or lets the server recall their units.
+        let found = names.map(|name| {
+            name.map_or(Some(None), |it| {
+                self.ctx.cache.names.find(it.directory, it.name)
+            })
+        });
+        let losing = found.map(|it| it.flatten().map(|inode| self.ctx.cache.change(inode)));
+        let order = if found.contains(&None) {
+            Order::Recalling
+        } else {
+            M::order(&request)
+        };
+        if let Some(Some(inode)) = found[0] {
+            self.ctx.delegations.let_go(inode);
+        }
         let work = async move {
+            let meta = &files.ctx.client.meta;
             let Reply {
                 value: result,
                 since,
-            } = files.ctx.send::<M>(&identity, &request).await;
+            } = files
+                .ctx
+                .send_in_order::<M>(meta, order, &identity, &request, M::others)
+                .await;
+            drop(losing);
             if removes && result.is_ok() {
                 first.leads_to(None, since);
             }

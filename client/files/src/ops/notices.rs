@@ -33,8 +33,26 @@ impl FileSystem {
     pub fn follow_leases(&self, shutdown: ShutdownSignal) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let (meta, listener) = (self.metadata_servers(), Notices(self));
+            let (files, mut end) = (self.clone(), shutdown.clone());
+            // A task of its own, because it computes checksums.
+            self.env().spawn_detached("write-back", async move {
+                tokio::select! {
+                    biased;
+                    () = end.wait() => {}
+                    _ = future::join(files.parts.sender.run(), files.protect_forgotten()) => {}
+                }
+            });
             self.leases().follow(meta, shutdown, &listener).await;
         })
+    }
+
+    /// Gets leases on open files whenever an epoch ends whose delegations have protected them.
+    async fn protect_forgotten(&self) {
+        loop {
+            self.ctx.delegations.until_forgotten().await;
+            let open = self.ctx.files.ids(OPEN_FILES_ASKED).unwrap_or_default();
+            self.protect_all(open, self.leases().last_term()).await;
+        }
     }
 
     /// Gets leases on open files. A lease covers a group of neighbouring ids, so one request for
@@ -92,6 +110,7 @@ impl FileSystem {
                     open.extend(first.map(|inode| (inode, None)));
                 }
                 Fact::Locks(inode) => self.parts.locks.return_locks(*inode),
+                Fact::Delegation(unit) => self.ctx.delegations.recall(*unit),
                 Fact::Written(inode, session) => {
                     self.parts.closes.give_back_later(*inode, *session)
                 }

@@ -69,6 +69,7 @@ impl FileSystem {
                     SeekTarget::Hole => length,
                 }));
             }
+            self.ctx.until_readable(inode).await?;
             let storage = self.ctx.storage()?;
             let (first, last) = (index(layout, offset)?, index(layout, length - 1)?);
             let start = |index: u32| (u64::from(index) * u64::from(layout.chunk_size)).max(offset);

@@ -33,6 +33,17 @@ pub struct Unwritten {
     pub is_lost: bool,
 }
 
+impl Unwritten {
+    /// The changes in the write-back log, instead of one file.
+    pub(crate) fn of_log(status: Status, is_lost: bool) -> Self {
+        Self {
+            file: String::from("the last changes of names"),
+            status,
+            is_lost,
+        }
+    }
+}
+
 impl fmt::Display for Unwritten {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.file, self.status.message)
@@ -83,6 +94,12 @@ impl FileSystem {
                 is_lost: false,
             }];
         }
+        let log = self
+            .ctx
+            .until_durable(self.top())
+            .await
+            .err()
+            .map(|status| Unwritten::of_log(status, self.ctx.delegations.unstored().is_empty()));
         let written =
             self.ctx
                 .files
@@ -98,7 +115,8 @@ impl FileSystem {
                 });
         let written: Vec<_> = written.collect();
         let written = stream::iter(written).buffer_unordered(PARALLEL);
-        written.filter_map(std::future::ready).collect().await
+        let written: Vec<_> = written.filter_map(std::future::ready).collect().await;
+        log.into_iter().chain(written).collect()
     }
 
     /// The files with lost data that no `sync` has reported. Removed ones count only if their data
@@ -156,7 +174,27 @@ impl FileSystem {
                     is_lost: true,
                 }
             });
-        let mut unwritten: Vec<_> = dirty.collect();
+        let lost = |file, status| Unwritten {
+            file,
+            status,
+            is_lost: true,
+        };
+        let status = Status::new(
+            StatusCode::DataLost,
+            "the cluster has not taken its last changes before this client ended",
+        );
+        let deferred = self
+            .ctx
+            .delegations
+            .unstored()
+            .into_iter()
+            .map(|it| lost(self.ctx.describe(it), status.clone()));
+        let fence = self
+            .ctx
+            .delegations
+            .fence()
+            .map(|it| Unwritten::of_log(it, true));
+        let mut unwritten: Vec<_> = fence.into_iter().chain(deferred).chain(dirty).collect();
         for Unwritten { file, status, .. } in &unwritten {
             tracing::error!(file, %status, "data that a program has written is lost");
         }

@@ -1,6 +1,7 @@
 //! Extended attributes (xattr(7)).
 
 use futures::future::BoxFuture;
+use types::acl::DEFAULT_ATTRIBUTE;
 use types::{
     acl::Acls,
     id::InodeId,
@@ -132,6 +133,14 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             check_name(name)?;
+            if name == DEFAULT_ATTRIBUTE
+                && self
+                    .edit(identity, inode, EditChange::DefaultAcl(None))
+                    .await?
+                    .is_some()
+            {
+                return Ok(());
+            }
             let request = XattrRequest {
                 inode,
                 name: name.to_vec(),

@@ -49,7 +49,7 @@ impl Prefetch {
                     .all_names(directory, found == Some(FileKind::File))
                     .await
                 {
-                    this.ctx.cache.names.listed(directory, all);
+                    this.ctx.cache.listed(directory, all);
                 }
             });
         }

@@ -2,6 +2,7 @@
 //! their file. If another client has changed the attributes first, the server refuses them, and
 //! they follow as ordinary requests.
 
+use crate::context::requests::is_final;
 use std::{sync::Arc, time::Duration};
 
 use common::backoff::Backoff;
@@ -11,7 +12,7 @@ use types::{
     rpc::meta::{
         AttrChange, Edit, EditChange, SetAttr, SetAttrRequest, SetXattr, SetXattrRequest, XattrMode,
     },
-    status::{Retry, Status, StatusCode},
+    status::{Status, StatusCode},
     user::Identity,
 };
 
@@ -131,6 +132,9 @@ impl Reports {
             }
             EditChange::Acl(acl) => (ACCESS_ATTRIBUTE.to_vec(), acl.to_attribute()),
             EditChange::Xattr(name, value) => (name, value),
+            EditChange::DefaultAcl(_) => {
+                unreachable!("only directories have one, and only files have reports")
+            }
         };
         let mode = XattrMode::Any;
         let request = SetXattrRequest {
@@ -154,11 +158,4 @@ impl Reports {
             self.ctx.errors.add_lost_edits(file.inode, status);
         }
     }
-}
-
-/// Whether another request would fail too.
-fn is_final(status: &Status) -> bool {
-    use StatusCode::{Abandoned, Cancelled, DeadlineExceeded, Internal};
-    status.retry() == Retry::Never
-        && ![Abandoned, Cancelled, DeadlineExceeded, Internal].contains(&status.code)
 }

@@ -212,6 +212,7 @@ impl FileHandle {
 #[derive(Debug)]
 pub(crate) struct DirHandle {
     id: HandleId,
+    inode: InodeId,
     handover: Handover,
     kept: Mutex<HandoverRecord>,
     /// The identity that opened it, with whose rights it is listed.
@@ -322,6 +323,7 @@ impl Handles {
     ) {
         let handle = DirHandle {
             id,
+            inode: stream.inode,
             handover: self.handover.clone(),
             kept: Mutex::new(kept),
             identity,
@@ -350,6 +352,15 @@ impl Handles {
             Some(Handle::Dir(handle)) => Ok(handle.clone()),
             Some(Handle::File(_)) | None => Err(unknown(id)),
         }
+    }
+
+    /// Whether a program has this directory open.
+    pub(crate) fn is_listing(&self, directory: InodeId) -> bool {
+        let table = self.table.lock();
+        table
+            .open
+            .values()
+            .any(|it| matches!(it, Handle::Dir(open) if open.inode == directory))
     }
 
     /// Removes a handle. Returns it if it is an open file that has no other number.

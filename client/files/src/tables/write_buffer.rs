@@ -452,6 +452,17 @@ impl WriteBuffer {
         }
     }
 
+    /// The length of a file with `length` bytes after the writes here, if none of them is being sent,
+    /// appends, leaves a hole or lies behind the first segment.
+    pub(crate) fn dense_end(&self, length: u64) -> Option<u64> {
+        let first = self.segments.get(&SegmentId::Segment(0));
+        let segment = first.filter(|_| self.segments.len() == 1 && self.sending == 0)?;
+        let mut runs = segment.waiting.iter();
+        runs.try_fold(length, |end, (at, run)| {
+            (*at <= end).then(|| end.max(at + run.length as u64))
+        })
+    }
+
     /// The size of a segment.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.segment_bytes

@@ -125,7 +125,9 @@ impl Writes {
     /// Sends a batch. Returns when it is on the chains, or when it is given up.
     async fn send_batch(self: &Arc<Self>, file: &Arc<OpenFile>, batch: Batch) {
         let (segment_id, reason) = (batch.segment_id, batch.reason);
+        let allowed = self.until_sendable(file).await;
         let sent = match segment_id {
+            _ if allowed.is_err() => allowed,
             SegmentId::Segment(_) => {
                 // Pinned here, because each wrapper would hold the future twice.
                 let runs = pin!(self.send_runs(file, &batch));
@@ -161,6 +163,21 @@ impl Writes {
         if reason == Reason::Age {
             file.wants_report.store(true, Ordering::SeqCst);
             self.report_aged(file).await;
+        }
+    }
+
+    /// Waits for the write-back log. Refused data of the file can take any time (protocol DG15).
+    async fn until_sendable(&self, file: &OpenFile) -> Result<(), Status> {
+        loop {
+            match self.ctx.until_writable(file.inode).await {
+                Err(_)
+                    if self.ctx.delegations.fence().is_none()
+                        && self.ctx.check_connected().is_ok() =>
+                {
+                    self.ctx.env().sleep(PAUSE_MIN).await
+                }
+                result => return result,
+            }
         }
     }
 

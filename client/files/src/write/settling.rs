@@ -182,6 +182,7 @@ impl Writes {
     /// Makes everything that was written to the file durable, with its length and attributes.
     pub(crate) async fn make_durable(self: &Arc<Self>, handle: &FileHandle) -> Result<(), Status> {
         let file = &handle.file;
+        self.ctx.until_durable(file.inode).await?;
         self.write_back(file).await?;
         self.ctx.errors.synced(file.inode, &handle.errors)?;
         self.report_durably(handle).await?;

@@ -217,6 +217,28 @@ pub enum InodeData {
     },
 }
 
+impl InodeData {
+    /// The attributes of a new file.
+    pub fn empty_file(layout: Layout) -> Self {
+        Self::File {
+            length: 0,
+            truncate_version: TruncateVersion(0),
+            layout,
+            truncating: None,
+            holes: 0,
+            written_by: WrittenBy::default(),
+        }
+    }
+
+    /// The attributes of a new directory. It inherits the layout of its parent.
+    pub fn directory_in(parent: &Inode) -> Self {
+        Self::Directory {
+            parent: parent.id,
+            layout: parent.layout_below().cloned(),
+        }
+    }
+}
+
 /// Properties of an inode that are either set or not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeFlags(u32);
@@ -566,6 +588,14 @@ impl Inode {
     /// Changes `is_counted`.
     pub fn set_counted(&mut self, is_counted: bool) {
         self.flags.set(InodeFlags::COUNTED, is_counted);
+    }
+
+    /// The layout that a directory passes on to new files, if one was set.
+    pub fn layout_below(&self) -> Option<&Layout> {
+        match &self.data {
+            InodeData::Directory { layout, .. } => layout.as_ref(),
+            _ => None,
+        }
     }
 
     /// The layout of a file; `None` for other inodes.

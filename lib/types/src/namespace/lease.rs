@@ -38,7 +38,7 @@ pub const IDLE_LIMIT: Duration = Duration::from_secs(5);
 pub const NEIGHBOURS: u64 = 256;
 
 /// What servers keep leases on (protocol UN1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Unit {
     /// The names and the attributes of a directory.
     Directory(InodeId),
@@ -50,6 +50,19 @@ impl Unit {
     /// The unit of an inode that is no directory.
     pub fn of_file(inode: InodeId) -> Self {
         Self::Group(inode.0 / NEIGHBOURS)
+    }
+
+    /// The unit of an inode of any kind.
+    pub fn of(inode: &Inode) -> Self {
+        Fact::attributes(inode).unit()
+    }
+
+    /// The number of the group in which its ids lie.
+    pub fn group(self) -> u64 {
+        match self {
+            Self::Directory(id) => id.0 / NEIGHBOURS,
+            Self::Group(group) => group,
+        }
     }
 
     /// The leases that belong to it. A directory has two, because a client that may not list it
@@ -90,6 +103,9 @@ pub enum Fact {
     /// The attributes of a directory. Only servers tell them from those of other inodes: clients
     /// get `Inode`.
     Directory(InodeId),
+    /// The delegation of a unit. The mount returns it, because another request needs the unit
+    /// (protocol DG3).
+    Delegation(Unit),
 }
 
 impl Fact {
@@ -118,7 +134,11 @@ impl Fact {
                 id.snapshot_top()
             }
             Self::Inodes(group) => InodeId(group.saturating_mul(NEIGHBOURS)).snapshot_top(),
-            Self::File(_) | Self::Locks(_) | Self::Written(..) | Self::Unused(..) => None,
+            Self::File(_)
+            | Self::Locks(_)
+            | Self::Written(..)
+            | Self::Unused(..)
+            | Self::Delegation(_) => None,
         }
     }
 
@@ -132,6 +152,7 @@ impl Fact {
             | Self::Written(id, _)
             | Self::Unused(id, _) => Unit::of_file(id),
             Self::Inodes(group) => Unit::Group(group),
+            Self::Delegation(unit) => unit,
         }
     }
 
@@ -145,7 +166,7 @@ impl Fact {
             | Self::Locks(inode)
             | Self::Written(inode, _)
             | Self::Unused(inode, _) => Self::Inodes(inode.0 / NEIGHBOURS),
-            Self::Inodes(_) | Self::Directory(_) => self.clone(),
+            Self::Inodes(_) | Self::Directory(_) | Self::Delegation(_) => self.clone(),
         }
     }
 
@@ -157,7 +178,8 @@ impl Fact {
             | Self::File(_)
             | Self::Locks(_)
             | Self::Written(..)
-            | Self::Unused(..) => (0, 0),
+            | Self::Unused(..)
+            | Self::Delegation(_) => (0, 0),
             Self::Inode(inode) | Self::Directory(inode) => (inode.0, 1),
             Self::Inodes(group) => (group.saturating_mul(NEIGHBOURS), NEIGHBOURS),
         };

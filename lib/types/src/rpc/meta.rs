@@ -5,6 +5,7 @@
 mod attributes;
 mod checks;
 mod data_sets;
+mod delegations;
 mod edits;
 mod files;
 mod filesets;
@@ -45,6 +46,11 @@ pub use self::{
         ImportRequest, LISTED_MAX, ListObjectsReply, ListObjectsRequest, ListRemovedReply,
         ListUploadedReply, ListUploadedRequest, ListedObject, NoteUploadRequest, PruneRequest,
         PublishCopyRequest, inodes_needed,
+    },
+    delegations::{
+        Deferred, DeferredChange, EPOCH, FileStep, LOG_BATCH_MAX, LogEntry, NewFile,
+        PRIVATE_BYTES_MAX, RUN_LENGTH, RecallUnitsRequest, RefusedDataRequest, ReservedIds,
+        UNITS_MAX, WriteBackReply, WriteBackRequest,
     },
     edits::{EDITS_MAX, ENTRIES_MAX, Edit, EditChange},
     files::{
@@ -285,7 +291,7 @@ methods! { Meta:
     ShareLayers = 103, "meta.share_layers", ShareRequest => Option<Inode>, by CLIENTS;
     /// Like `GetCapability`, for a layer of a file (protocol LY10).
     GetLayerCapability = 104, "meta.get_layer_capability", LayerCapabilityRequest => Option<Capability>, by CLIENTS;
-    /// Whether a file, a snapshot or the trash has the layer with this id.
+    /// Whether a file, a snapshot or the trash has the layer with this id, or a mount has reserved it.
     IsLayerUsed = 105, "meta.is_layer_used", InodeRequest => bool, by ADMINS;
     /// Which of up to 256 ids are those of files or layers that were removed for good (GW1).
     FindGone = 129, "meta.find_gone", Vec<InodeId> => Vec<InodeId>, by STORAGE;
@@ -339,4 +345,12 @@ methods! { Meta:
     ReleaseHeld = 127, "meta.release_held", Vec<ClientId> => (), by ADMINS;
     /// Keeps the locks of a client that has a session again. Returns those that are gone (HM4).
     RenewLocks = 128, "meta.renew_locks", Vec<(InodeId, LockOwner)> => Vec<(InodeId, LockOwner)>, by CLIENTS;
+    /// Commits the next entries of the write-back log of a mount (protocol DG6).
+    WriteBack = 131, "meta.write_back", WriteBackRequest => WriteBackReply, by CLIENTS;
+    /// Keeps the mark of a file whose data the chains have not taken, or clears it. Returns false
+    /// if the data is not needed any more (protocol DG15).
+    RefusedData = 132, "meta.refused_data", RefusedDataRequest => bool, by CLIENTS;
+    /// Recalls delegations from a client of another server (protocol DG3). Returns for how many
+    /// milliseconds that client has been silent. `None` if it has left that server.
+    RecallUnits = 133, "meta.recall_units", RecallUnitsRequest => Option<u64>, by META;
 }

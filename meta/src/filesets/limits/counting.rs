@@ -32,6 +32,14 @@ const NAMES_MAX: usize = 64;
 /// A file cannot be linked into more quotas, because they are part of one record.
 const QUOTAS_MAX: usize = 64;
 
+/// The part of what is free that may be added without admission.
+pub(crate) fn unchecked(free: Amount) -> Amount {
+    Amount {
+        bytes: free.bytes / UNCHECKED_SHARE,
+        files: free.files / UNCHECKED_SHARE,
+    }
+}
+
 /// Returns how much the operation may add, which is at least what it needs.
 pub(crate) async fn grow(
     txn: &mut dyn Transaction,
@@ -39,7 +47,11 @@ pub(crate) async fn grow(
     growth: Growth,
 ) -> Result<Amount, MetaError> {
     let Growth { id, needed, .. } = growth;
-    if needed == Amount::default() || id.kind == LimitKind::Cache && needed.bytes == 0 {
+    // A mount defers only what its credit covers (protocol DG14).
+    if needed == Amount::default()
+        || id.kind == LimitKind::Cache && needed.bytes == 0
+        || ctx.deferred_ns.is_some()
+    {
         return Ok(needed);
     }
     let mut admissions = ctx.admissions.iter();
@@ -50,11 +62,7 @@ pub(crate) async fn grow(
         return Ok(needed);
     };
     let free = limits.free(limit::used(txn, id).await?).unwrap_or_default();
-    let unchecked = Amount {
-        bytes: free.bytes / UNCHECKED_SHARE,
-        files: free.files / UNCHECKED_SHARE,
-    };
-    let granted = growth.within(free).filter(|it| unchecked.covers(*it));
+    let granted = growth.within(free).filter(|it| unchecked(free).covers(*it));
     granted.ok_or(MetaError::Needs(Need::Permit(growth)))
 }
 

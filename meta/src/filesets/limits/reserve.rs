@@ -124,26 +124,17 @@ pub(crate) async fn first_bytes(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     file: &Inode,
+    wanted: u64,
 ) -> Result<u64, MetaError> {
+    let bytes = wanted.max(SPARE_MIN);
     let old = limit::member(txn, file).await?;
     let mut new = old.clone();
     for id in byte_quotas(txn, &old).await? {
-        match counting::grow_by(
-            txn,
-            ctx,
-            id,
-            Amount {
-                bytes: SPARE_MIN,
-                files: 0,
-            },
-            None,
-        )
-        .await
-        {
+        match counting::grow_by(txn, ctx, id, Amount { bytes, files: 0 }, None).await {
             Err(MetaError::Needs(_)) => return Ok(0),
             grown => grown?,
         }
-        new.reserved = SPARE_MIN;
+        new.reserved = bytes;
     }
     limit::replace(txn, file.id, &old, &new);
     Ok(new.reserved)

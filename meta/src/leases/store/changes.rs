@@ -1,7 +1,9 @@
 //! Finds out what a transaction changes by the keys that it writes.
 
+use crate::store::{delegation, limit, lock, session};
 use kv::KeyRange;
 use smallvec::SmallVec;
+use types::lease::Unit;
 use types::{id::InodeId, lease::Fact};
 
 use crate::{
@@ -27,6 +29,8 @@ pub(super) struct Changes {
     kinds: SmallVec<[(InodeId, bool); 2]>,
     /// The files whose chunks are queued for removal.
     queued: SmallVec<[InodeId; 2]>,
+    /// The inodes that get a session or a lock, or count for other limits.
+    used: SmallVec<[InodeId; 2]>,
 }
 
 impl Changes {
@@ -38,6 +42,10 @@ impl Changes {
         if let Some(value) = value {
             self.learn(key, value);
             self.saves |= key.starts_with(&past::LIST);
+            let used =
+                [session::PREFIX, lock::PREFIX, limit::MEMBER].map(|it| split_inode_key(it, key));
+            self.used
+                .extend(used.into_iter().flatten().map(|(inode, _)| inode));
         }
         if let Some(fact) = fact(key, true) {
             // Enough for most operations.
@@ -66,6 +74,32 @@ impl Changes {
 
     pub(super) fn is_directory(&self, inode: InodeId) -> bool {
         self.kinds.contains(&(inode, true))
+    }
+
+    /// The units that the transaction changes, by their groups. No mount has the inode `made`.
+    pub(super) fn units(&mut self, made: InodeId) -> SmallVec<[Unit; 4]> {
+        self.kinds.sort_unstable();
+        let of_inode = |id: InodeId| match self.kinds.binary_search(&(id, true)) {
+            _ if id == made => None,
+            Ok(_) => Some(Unit::Directory(id)),
+            Err(_) => Some(Unit::of_file(id)),
+        };
+        let changed = self.facts.iter().filter_map(|fact| match fact {
+            Fact::Inode(id) => of_inode(*id),
+            other => Some(other.unit()),
+        });
+        let mut units: SmallVec<[Unit; 4]> = changed
+            .chain(self.used.iter().copied().filter_map(of_inode))
+            .collect();
+        // The kind of an inode that is not written may be unknown.
+        let unknown = self
+            .used
+            .iter()
+            .filter(|id| self.kinds.binary_search(&(**id, false)).is_err() && **id != made);
+        units.extend(unknown.map(|id| Unit::Directory(*id)));
+        units.sort_unstable_by_key(|it| (it.group(), *it));
+        units.dedup();
+        units
     }
 
     /// What clients may know of the changes. None knows anything of the inode `fresh` yet.
@@ -112,6 +146,7 @@ fn fact(key: &[u8], is_single: bool) -> Option<Fact> {
         dentry::PREFIX => Some(Fact::Names(inode)),
         directory_times::PREFIX | subdirectories::PREFIX => Some(Fact::Directory(inode)),
         inode::PREFIX | xattr::PREFIX | lacking::PREFIX => Some(Fact::Inode(inode)),
+        delegation::ALL_FILES => Some(Fact::Inode(inode).lease()),
         _ => None,
     }
 }

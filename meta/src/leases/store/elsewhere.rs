@@ -3,6 +3,7 @@
 //! It reads the marks of a unit together with the unit's first key, and below level 2 the sessions
 //! of a file together with its inode. So neither costs a round trip.
 
+use crate::store::delegation;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -95,6 +96,11 @@ impl LeasedTransaction {
                 .or_default()
                 .push(file)
         });
+        let ids = directories
+            .iter()
+            .chain(neighbourhoods.values().map(|files| &files[0]));
+        let groups = BTreeSet::from_iter(ids.map(|id| Unit::of_file(*id).group()));
+        reads.keys.extend(groups.into_iter().map(delegation::key));
         if author.is_none_or(|author| !author.is_read) {
             let groups = neighbourhoods.values().map(|files| Unit::of_file(files[0]));
             let units = directories.into_iter().map(Unit::Directory).chain(groups);

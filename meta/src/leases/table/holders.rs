@@ -138,6 +138,33 @@ impl Table {
         granted
     }
 
+    /// Gives a client the leases on units that it is about to return. No other client can have
+    /// changed them. Returns the units whose marks are missing, or `None` if the term is over.
+    pub(in crate::leases) fn grant_units(
+        &mut self,
+        client: ClientId,
+        id: TermId,
+        units: &[Unit],
+        now: Instant,
+    ) -> Option<Vec<Unit>> {
+        if self.current.get(&client) != Some(&id) || !self.has_term(client, now) || self.is_ending {
+            return None;
+        }
+        let (ticket, mut unmarked) = (self.recent.ticket(), Vec::new());
+        for unit in units {
+            if self
+                .marks
+                .as_mut()
+                .is_none_or(|it| it.covers(*unit, ticket, now))
+            {
+                unit.leases().for_each(|lease| self.hold(id, lease));
+            } else {
+                unmarked.push(*unit);
+            }
+        }
+        Some(unmarked)
+    }
+
     pub(super) fn hold(&mut self, id: TermId, lease: Fact) {
         let Some(term) = self.terms.get_mut(&id) else {
             return;
@@ -289,7 +316,7 @@ impl Table {
             let is_author = author.is_some_and(|author| author.client == term.client);
             if let Fact::File(inode) = fact {
                 // Never replaced by the end of the lease, because the client has to answer it.
-                if !is_author || author.is_some_and(|author| author.expected != Some(*inode)) {
+                if !is_author || author.is_some_and(|author| !author.expects(*inode)) {
                     // An earlier term of the author may be that of a dead process, and would never
                     // answer. The present one knows the same open files.
                     let present = self.current.get(&term.client).filter(|_| is_author);

@@ -83,6 +83,7 @@ impl Operation for SetAttr {
         if let Some(wanted) = change.length {
             check_length(ctx.identity(), &inode, wanted, opened)?;
             open::check_not_running(txn, ctx, &inode).await?;
+            store::lacking::check_no_refused_data(txn, &inode).await?;
             let before = inode.clone();
             set_length(txn, ctx, &mut inode, wanted).await?;
             if store::inode::check_not_truncating(&inode).is_err() {

@@ -1,6 +1,7 @@
 //! Changes of attributes that arrive with the report of a file (protocol CL14).
 
 use kv::{ReadMode, Transaction};
+use types::inode::FileKind;
 use types::{
     id::InodeId,
     inode::CLOCKS_DIFFER_NS,
@@ -43,6 +44,7 @@ pub(super) async fn run(
             .at_ns
             .saturating_add(CUT_OFF.as_secs() / 2 * 1_000_000_000);
         if !is_granted
+            || file.kind() != FileKind::File
             || !edit.is_allowed(ctx.identity(), &file)
             || file.was_written_by_others(ctx.caller.client, silent_ns)
         {

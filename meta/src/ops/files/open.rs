@@ -88,6 +88,7 @@ pub(crate) async fn begin_writing(
     session: SessionId,
 ) -> Result<(), MetaError> {
     permission::check_write(ctx.identity(), inode)?;
+    store::lacking::check_no_refused_data(txn, inode).await?;
     check_not_running(txn, ctx, inode).await?;
     begin_session(txn, ctx, inode, session).await?;
     if inode.is_unfinished() {

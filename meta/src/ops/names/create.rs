@@ -7,11 +7,10 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     dentry::Dentry,
-    inode::{FileKind, Inode, InodeData, WrittenBy},
+    inode::{FileKind, Inode, InodeData},
     layout::Layout,
     lease::Fact,
     rpc::meta::{Create, CreateReply, CreateRequest, NewName},
-    version::TruncateVersion,
 };
 
 use crate::{
@@ -81,7 +80,7 @@ impl Operation for Create {
         let NewName { inode, directory } =
             new_name(txn, ctx, inode, directory, name, Naming::Create).await?;
         let reserved = match request.session.filter(|_| inode.is_counted()) {
-            Some(_) => Box::pin(reserve::first_bytes(txn, ctx, &inode)).await?,
+            Some(_) => Box::pin(reserve::first_bytes(txn, ctx, &inode, 0)).await?,
             None => 0,
         };
         Ok(CreateReply {
@@ -134,14 +133,7 @@ fn new_data(
     request: &CreateRequest,
     directory: &Inode,
 ) -> Result<InodeData, MetaError> {
-    Ok(InodeData::File {
-        length: 0,
-        truncate_version: TruncateVersion(0),
-        layout: pick_layout(ctx, request, directory)?,
-        truncating: None,
-        holes: 0,
-        written_by: WrittenBy::default(),
-    })
+    pick_layout(ctx, request, directory).map(InodeData::empty_file)
 }
 
 /// Opens the existing file with this name.
@@ -196,10 +188,8 @@ fn pick_layout(
             reason: "the layout does not fit a chain table",
         });
     }
-    let inherited = match &directory.data {
-        InodeData::Directory { layout, .. } => layout.as_ref(),
-        _ => None,
-    };
-    let picked = ctx.picker.pick(&ctx.routing, inherited, ctx.seed);
+    let picked = ctx
+        .picker
+        .pick(&ctx.routing, directory.layout_below(), ctx.seed);
     picked.ok_or(MetaError::NoChains)
 }

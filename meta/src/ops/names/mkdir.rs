@@ -49,15 +49,7 @@ impl Operation for Mkdir {
         let directory = resolve::free_name(txn, ctx.identity(), *parent, name).await?;
         let (who, kind) = (ctx.identity(), FileKind::Directory);
         let owner = permission::of_new(who, &directory, kind, *mode, *umask);
-        let layout = match &directory.data {
-            InodeData::Directory { layout, .. } => layout.clone(),
-            _ => None,
-        };
-        let data = InodeData::Directory {
-            parent: *parent,
-            layout,
-        };
-        let made = new_inode(ctx, owner, data);
+        let made = new_inode(ctx, owner, InodeData::directory_in(&directory));
         let mut made = new_name(txn, ctx, made, directory, name, Naming::Create).await?;
         made.inode.nlink = store::subdirectories::LINKS_MIN;
         Ok(made)

@@ -5,6 +5,7 @@
 //! moved directory. When two moves together would create a cycle, one of them conflicts, runs again
 //! and sees the result of the other.
 
+use crate::ops::files::open;
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
@@ -209,6 +210,8 @@ async fn replace(
     }
     check_move(ctx.identity(), request, &old)?;
     permission::check_remove(ctx.identity(), &new.directory, &new.inode)?;
+    // A file without its data must not replace another one (protocol DG15).
+    open::check_whole(txn, &old.inode).await?;
     check_circle(txn, request.parent, request.new_parent, &old.inode).await?;
     let inode = new.inode.id;
     let directories = [&old, &new].map(|found| found.inode.kind() == FileKind::Directory);
@@ -273,6 +276,8 @@ async fn exchange(
     }
     check_move(ctx.identity(), request, &old)?;
     check_move(ctx.identity(), request, &new)?;
+    open::check_whole(txn, &old.inode).await?;
+    open::check_whole(txn, &new.inode).await?;
     check_circle(txn, request.parent, request.new_parent, &old.inode).await?;
     check_circle(txn, request.new_parent, request.parent, &new.inode).await?;
     let (old, new) = ((&old, &request.name), (&new, &request.new_name));

@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use kv::Transaction;
+use types::dentry::{TARGET_LENGTH_MAX, flaw_of_target};
 use types::{
     inode::{FileKind, InodeData},
     lease::Fact,
@@ -16,9 +17,6 @@ use crate::{
     resolve,
     rules::permission,
 };
-
-/// The longest target: PATH_MAX of Linux without the final NUL.
-pub const TARGET_LENGTH_MAX: usize = 4095;
 
 #[async_trait]
 impl Operation for Symlink {
@@ -65,10 +63,5 @@ fn check_target(target: &[u8]) -> Result<(), MetaError> {
             length: target.len(),
         });
     }
-    if target.is_empty() || target.contains(&0) {
-        return Err(MetaError::InvalidArgument {
-            reason: "the target of a symlink is empty or contains NUL",
-        });
-    }
-    Ok(())
+    flaw_of_target(target).map_or(Ok(()), |reason| Err(MetaError::InvalidArgument { reason }))
 }

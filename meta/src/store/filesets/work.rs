@@ -24,6 +24,8 @@ pub enum Work {
     Quota = 4,
     /// A directory whose entries have to follow it into a cache, or out of it.
     Cache = 5,
+    /// A directory whose mount may have changes that are not committed (protocol DG16).
+    Delegated = 6,
 }
 
 /// Writes an entry. This conflicts only with a snapshot.
@@ -56,7 +58,13 @@ pub fn clear_unless_renewed(
 
 /// Removes all entries of a fileset.
 pub fn clear_all(txn: &mut dyn Transaction, fileset: FilesetId) {
-    for work in [Work::Walk, Work::Freeze, Work::Sweep, Work::Fill] {
+    for work in [
+        Work::Walk,
+        Work::Freeze,
+        Work::Sweep,
+        Work::Fill,
+        Work::Delegated,
+    ] {
         clear_kind(txn, fileset, work);
     }
 }

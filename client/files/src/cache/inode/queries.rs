@@ -119,6 +119,11 @@ impl InodeState {
         Some((edits.author.clone(), edits.list.first()?.clone()))
     }
 
+    /// The modification time for the next report.
+    pub(crate) fn modified(&self) -> Modified {
+        self.modified
+    }
+
     pub(crate) fn phase(&self) -> Phase {
         self.phase
     }

@@ -101,6 +101,7 @@ impl FileSystem {
         let file = &open.file;
         // The buffer first, because bytes leave it only once they are on the chains.
         let is_sent = file.buffer.lock().is_empty();
+        let is_sent = is_sent && !self.ctx.delegations.has_data_of(file.inode);
         let (length, layers) = (file.length(), file.layers());
         let is_usable = layers.as_deref().is_none_or(|layers| {
             file.data_set.is_none()

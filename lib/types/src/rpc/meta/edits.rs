@@ -1,5 +1,6 @@
 //! Changes of attributes that a mount defers until the close of a new file (protocol CL14).
 
+use crate::{acl::DEFAULT_ATTRIBUTE, inode::InodeFlags, ownership::SET_GID};
 use serde::{Deserialize, Serialize};
 
 use super::attributes::{AttrChange, SetTime};
@@ -44,6 +45,8 @@ pub enum EditChange {
     Acl(Acl),
     /// The name and the value of an attribute in the namespace `user`.
     Xattr(Vec<u8>, Vec<u8>),
+    /// The default ACL of a directory, or none. Only the write-back log has this (protocol DG4).
+    DefaultAcl(Option<Acl>),
 }
 
 impl EditChange {
@@ -52,6 +55,7 @@ impl EditChange {
         match name {
             _ if name.len() + value.len() > XATTR_BYTES_MAX => None,
             ACCESS_ATTRIBUTE => Acl::from_attribute(value).ok().map(Self::Acl),
+            DEFAULT_ATTRIBUTE => Some(Self::DefaultAcl(Some(Acl::from_attribute(value).ok()?))),
             _ => Some(Self::Xattr(name.to_vec(), value.to_vec())),
         }
     }
@@ -75,28 +79,36 @@ impl Edit {
     }
 
     /// Whether a request of its own would succeed, and would do no more than `apply`.
-    pub fn is_allowed(&self, user: &Identity, file: &Inode) -> bool {
-        let is_plain = file.kind() == FileKind::File
-            && file.mode & SET_ID == 0
-            && file.data_set.is_none()
-            && !file.is_protected()
-            && !file.is_in_snapshot();
+    pub fn is_allowed(&self, user: &Identity, inode: &Inode) -> bool {
+        let kind = inode.kind();
+        // Other changes can clear these bits.
+        let is_plain_mode = |mode: u32, gid: u32| match kind {
+            FileKind::Directory => mode & SET_GID == 0 || user.is_root() || user.is_member(gid),
+            _ => mode & SET_ID == 0,
+        };
+        let is_plain = is_plain_mode(inode.mode, inode.gid)
+            && inode.data_set.is_none()
+            && !inode.is_protected()
+            && !inode.is_in_snapshot()
+            && !inode.flags.contains(InodeFlags::HAS_POLICIES);
         // A client with a grant may report as the superuser, but must not use that for more.
-        let is_owner = (user.is_root() || user.uid == file.uid) && *user != Identity::of_client();
+        let is_owner = (user.is_root() || user.uid == inode.uid) && *user != Identity::of_client();
+        let has_rights = matches!(kind, FileKind::File | FileKind::Directory);
         let is_valid = |name: &[u8], value: &[u8]| {
-            EditChange::of_xattr(name, value).as_ref() == Some(&self.change)
+            has_rights && EditChange::of_xattr(name, value).as_ref() == Some(&self.change)
         };
         is_plain
             && is_owner
             && match &self.change {
                 EditChange::Attributes(change) => {
-                    let keeps_owner = change.uid.is_none_or(|uid| uid == file.uid)
-                        && change
-                            .gid
-                            .is_none_or(|gid| gid == file.gid || user.is_member(gid));
+                    let gid = change.gid.unwrap_or(inode.gid);
+                    let keeps_owner = change.uid.is_none_or(|uid| uid == inode.uid)
+                        && (gid == inode.gid || user.is_member(gid));
                     change.length.is_none()
                         && change.flags.is_none()
-                        && change.mode.is_none_or(|mode| mode & SET_ID == 0)
+                        && change
+                            .mode
+                            .is_none_or(|mode| has_rights && is_plain_mode(mode, gid))
                         && (user.is_root() || keeps_owner)
                 }
                 EditChange::Acl(acl) => is_valid(ACCESS_ATTRIBUTE, &acl.to_attribute()),
@@ -105,7 +117,13 @@ impl Edit {
                     !rest.is_empty()
                         && !rest.contains(&0)
                         && is_valid(name, value)
-                        && user.may(file, WRITE)
+                        && user.may(inode, WRITE)
+                }
+                EditChange::DefaultAcl(acl) => {
+                    kind == FileKind::Directory
+                        && acl
+                            .as_ref()
+                            .is_none_or(|it| is_valid(DEFAULT_ATTRIBUTE, &it.to_attribute()))
                 }
             }
     }
@@ -129,8 +147,11 @@ impl Edit {
                 file.acls.access.clone_from(&acl.extended);
             }
             EditChange::Xattr(..) => file.note_extras(),
+            EditChange::DefaultAcl(acl) => file.acls.default = acl.clone().map(Box::new),
         }
         file.times.changed(self.at_ns);
-        file.rare.edit().attribute_version = self.at_ns;
+        if file.kind() == FileKind::File {
+            file.rare.edit().attribute_version = self.at_ns;
+        }
     }
 }

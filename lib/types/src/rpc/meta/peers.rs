@@ -31,6 +31,16 @@ pub struct Changer {
     pub expected: Option<InodeId>,
 }
 
+impl Changer {
+    /// As `expected`: the client has none of the removed files open (protocol DG5).
+    pub const EVERY_FILE: InodeId = InodeId(u64::MAX);
+
+    /// Whether the client knows that this file is removed.
+    pub fn expects(self, file: InodeId) -> bool {
+        self.expected == Some(file) || self.expected == Some(Self::EVERY_FILE)
+    }
+}
+
 /// A client that has a file open which is about to be removed (protocol LE5).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reader {

@@ -1,0 +1,375 @@
+//! What waits for the log (protocol DG9 to DG11, DG21).
+//!
+//! **Nothing that a program does after a deferred change reaches the cluster before that change is
+//! committed.** A request that only reads waits for the changes of its inodes. Each method has to
+//! say here which kind it is, or it cannot be sent.
+
+use std::collections::BTreeSet;
+use std::{pin::pin, sync::atomic::Ordering::Acquire};
+
+use client::Since;
+use types::{
+    id::InodeId,
+    inode::Inode,
+    rpc::{Rpc, meta},
+    status::{Status, StatusCode},
+};
+
+use super::{
+    Delegations,
+    log::Pending,
+    records::FENCED,
+    state::{Fence, State},
+};
+use crate::{
+    context::{Context, disconnected},
+    operation,
+    tables::handles::HandleId,
+};
+
+/// What a request waits for, and whether it passes the delegations of its own mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// It depends on no deferred change.
+    Free,
+    /// It reads an inode or the names in it.
+    Read(InodeId),
+    /// It belongs to a session of this file, and a fence does not stop it.
+    Session(InodeId),
+    /// Like `Session`, but other hosts may act on it, so it waits for all changes.
+    Report(InodeId),
+    /// It changes something here. The cache knows of each change that it makes, so the mount defers
+    /// nothing that depends on the result.
+    Change(InodeId),
+    /// Any other change. The server recalls its units, also from this mount.
+    Recalling,
+}
+
+/// A method whose requests are ordered with the log.
+pub(crate) trait Ordered: Rpc {
+    fn order(request: &Self::Request) -> Order;
+
+    /// The inodes in a response, besides the one of the order.
+    fn others(_response: &Self::Response) -> Vec<&Inode> {
+        Vec::new()
+    }
+}
+
+macro_rules! ordered {
+    ($($method:ident($request:pat) => $order:expr $(, $response:ident => $others:expr)?;)*) => {$(
+        impl Ordered for meta::$method {
+            fn order($request: &Self::Request) -> Order {
+                $order
+            }
+
+            $(fn others($response: &Self::Response) -> Vec<&Inode> {
+                $others
+            })?
+        }
+    )*};
+}
+
+ordered! {
+    Answer(_) => Order::Free;
+    GiveBack(_) => Order::Free;
+    RenewLocks(_) => Order::Free;
+    StatFs(()) => Order::Free;
+    Lookup(it) => Order::Read(it.parent), found => vec![found];
+    LookupAll(it) => Order::Read(it.parent), found => found.iter().flatten().collect();
+    ReadDir(it) => Order::Read(it.inode), page => page.entries.iter().flat_map(|it| &it.inode).collect();
+    GetAttr(it) => Order::Read(it.inode);
+    GetWriters(it) => Order::Read(it.inode);
+    GetXattr(it) => Order::Read(it.inode);
+    ListXattrs(it) => Order::Read(it.inode);
+    GetLock(it) => Order::Read(it.inode);
+    AwaitLock(it) => Order::Read(it.inode);
+    Open(it) => it.session.map_or(Order::Read(it.inode), |_| Order::Change(it.inode));
+    Run(it) => Order::Session(it.inode);
+    Close(it) => Order::Session(it.inode);
+    SetUnfinished(it) => Order::Session(it.inode);
+    RefusedData(it) => Order::Session(it.inode);
+    Thaw(it) => Order::Session(it.inode);
+    Reserve(it) => Order::Report(it.inode);
+    Unreserve(it) => Order::Session(it.inode);
+    GetQuota(it) => Order::Report(it.inode);
+    Sync(it) => if it.edits.is_empty() { Order::Report(it.inode) } else { Order::Change(it.inode) };
+    SetLock(it) => match it.change {
+        meta::LockChange::Lock(_) => Order::Change(it.inode),
+        meta::LockChange::Unlock(..) => Order::Report(it.inode),
+    };
+    SetAttr(it) => Order::Change(it.inode);
+    SetXattr(it) => Order::Change(it.inode);
+    RemoveXattr(it) => Order::Change(it.inode);
+    ShareLayers(it) => Order::Change(it.destination);
+    Create(it) => Order::Change(it.parent);
+    Mkdir(it) => Order::Change(it.parent);
+    MakeNode(it) => Order::Change(it.parent);
+    Symlink(it) => Order::Change(it.parent);
+    Link(it) => Order::Change(it.inode);
+    Unlink(it) => Order::Change(it.parent);
+    Rmdir(it) => Order::Change(it.parent);
+    Rename(it) => Order::Change(it.parent);
+    RemoveSmallTree(_) => Order::Recalling;
+    CreateUnnamed(_) => Order::Recalling;
+    Publish(_) => Order::Recalling;
+}
+
+/// A request that has waited for the log.
+#[derive(Debug)]
+pub(crate) struct Passed<'a> {
+    delegations: &'a Delegations,
+    /// The epoch that it names.
+    pub(crate) epoch: Option<u64>,
+    /// Set if the log had changes: the time, the last committed entry and the last change.
+    behind: Option<(Since, u64, u64)>,
+    /// It is a change with an epoch, and its outcome is not known yet.
+    is_open: bool,
+}
+
+impl Passed<'_> {
+    /// Since when the reply is known. It may lack the changes that were deferred during the wait.
+    pub(crate) fn since(&self, asked: Since) -> Since {
+        self.behind
+            .map_or(asked, |(earlier, ..)| asked.not_after(earlier))
+    }
+
+    /// The last change that a response may lack, if it concerns one of its inodes.
+    pub(crate) fn missed<'a>(&self, others: impl FnOnce() -> Vec<&'a Inode>) -> Option<u64> {
+        let (_, committed, last) = self.behind.filter(|it| it.2 > 0)?;
+        let (others, state) = (others(), self.delegations.lock());
+        others
+            .iter()
+            .any(|it| state.log.has_changed_after(it.id, committed))
+            .then_some(last)
+    }
+
+    /// The request has run, or never will.
+    pub(crate) fn note_outcome(&mut self) {
+        self.is_open = false;
+    }
+}
+
+impl Drop for Passed<'_> {
+    fn drop(&mut self) {
+        // It could run later, and make a deferred change fail.
+        if self.is_open {
+            let mut state = self.delegations.lock();
+            if Some(state.epoch()) == self.epoch {
+                state.end(self.delegations.env.now());
+                self.delegations.records.note_epoch(&state);
+            }
+        }
+    }
+}
+
+impl Fence {
+    /// What has happened, for people.
+    pub(super) fn cause(&self) -> Status {
+        let saved = match self.saved_in.join(", ") {
+            none if none.is_empty() => none,
+            paths => format!("; their files are saved in {paths}"),
+        };
+        let message = format!(
+            "this mount has discarded changes that programs have seen succeed ({}){saved}",
+            self.reason
+        );
+        Status::new(StatusCode::DataLost, message).refused()
+    }
+
+    /// The error of each change.
+    pub(super) fn error(&self) -> Status {
+        let mut status = self.cause();
+        status.message += "; it makes no more changes until you have ended the affected jobs and run `penstock mount --replace`";
+        status
+    }
+}
+
+impl State {
+    fn check_fence(&self) -> Result<(), Status> {
+        self.fence.as_ref().map_or(Ok(()), |it| Err(it.error()))
+    }
+
+    /// Whether the refused data of these files is stored.
+    fn has_stored(&self, file: Option<InodeId>) -> Result<bool, Status> {
+        let mut refused = self
+            .refused
+            .iter()
+            .filter(|(it, _)| file.is_none_or(|file| file == **it))
+            .peekable();
+        let is_stored = refused.peek().is_none();
+        refused
+            .find_map(|it| it.1.clone())
+            .map_or(Ok(is_stored), Err)
+    }
+}
+
+impl Delegations {
+    /// Whether nothing has to wait for the log.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle.load(Acquire)
+    }
+
+    /// Whether the chains may lack data of a file that no buffer has.
+    pub(crate) fn has_data_of(&self, file: InodeId) -> bool {
+        !self.is_idle() && {
+            let state = self.lock();
+            state.log.pending(Pending::Create(file)).is_some() || state.refused.contains_key(&file)
+        }
+    }
+
+    /// Refuses a handle that was open while the mount was fenced.
+    pub(crate) fn check_handle(&self, handle: HandleId) -> Result<(), Status> {
+        match self.first_handle.load(Acquire) {
+            first if handle.0 >= first => Ok(()),
+            FENCED => self.lock().check_fence(),
+            _ => {
+                let message =
+                    "the file was open while the mount has discarded changes; open it again";
+                Err(Status::new(StatusCode::DataLost, message).refused())
+            }
+        }
+    }
+
+    /// The inodes whose changes or data have not reached the cluster.
+    pub(crate) fn unstored(&self) -> BTreeSet<InodeId> {
+        let state = self.lock();
+        let changed = state
+            .log
+            .entries()
+            .filter_map(|it| Some(it.change()?.inode));
+        changed.chain(state.refused.keys().copied()).collect()
+    }
+
+    /// The error of all changes, if the mount is fenced.
+    pub(crate) fn fence(&self) -> Option<Status> {
+        self.lock().check_fence().err()
+    }
+}
+
+impl Context {
+    /// Waits until `is_done` holds for the state, as long as the operation may.
+    pub(super) async fn until_log(
+        &self,
+        is_done: impl Fn(&mut State) -> Result<bool, Status>,
+    ) -> Result<(), Status> {
+        let (delegations, mut ended) = (&self.delegations, self.connection.0.signal());
+        let waiting = async {
+            loop {
+                let progress = pin!(delegations.progress.notified());
+                if is_done(&mut delegations.lock())? {
+                    return Ok(());
+                }
+                self.check_connected()?;
+                tokio::select! {
+                    biased;
+                    () = progress => {}
+                    () = ended.wait() => return Err(disconnected()),
+                }
+            }
+        };
+        let _step = common::trace::step("write-back log", common::trace::Subject::None);
+        operation::wait(self.env(), Box::pin(waiting))
+            .await?
+            .map_err(Status::refused)
+    }
+
+    /// Waits until the entry with this number is committed, or the mount is fenced.
+    pub(crate) async fn until_committed(&self, number: u64) -> Result<(), Status> {
+        crate::metrics::awaited(meta::WriteBack::NAME);
+        self.delegations.lock().log.hurry(number, self.env().now());
+        self.until_log(|it| Ok(it.log.committed() >= number || it.fence.is_some()))
+            .await
+    }
+
+    /// Waits until a request may be sent.
+    ///
+    /// # Errors
+    /// `DataLost` for a change on a fenced mount; `DeadlineExceeded`.
+    pub(crate) async fn pass(&self, order: Order) -> Result<Passed<'_>, Status> {
+        let delegations = &self.delegations;
+        let mut passed = Passed {
+            delegations,
+            epoch: None,
+            behind: None,
+            is_open: false,
+        };
+        let is_read = matches!(order, Order::Free | Order::Read(_));
+        if order == Order::Free || delegations.is_idle() && !delegations.is_enabled() {
+            return Ok(passed);
+        }
+        let awaited = {
+            // Under the lock, so that the reply is older than each later change.
+            let (mut state, since) = (delegations.lock(), self.leases().asks());
+            let last = state.log.last_change().filter(|_| state.fence.is_none());
+            passed.behind = Some((since, state.log.committed(), last.unwrap_or(0)));
+            match order {
+                Order::Read(inode) | Order::Session(inode) => {
+                    state.log.let_go(inode);
+                    last.and(state.log.last_change_of(inode))
+                }
+                Order::Report(inode) | Order::Change(inode) => {
+                    state.log.let_go(inode);
+                    last
+                }
+                Order::Free | Order::Recalling => last,
+            }
+        };
+        if let Some(number) = awaited {
+            Box::pin(self.until_committed(number)).await?;
+        }
+        if !is_read {
+            let state = delegations.lock();
+            if matches!(order, Order::Change(_) | Order::Recalling) {
+                state.check_fence()?;
+            }
+            passed.epoch = (order != Order::Recalling).then(|| state.epoch());
+            passed.is_open = matches!(order, Order::Change(_));
+        }
+        Ok(passed)
+    }
+
+    /// Waits until data of a file may be sent to the chains.
+    pub(crate) async fn until_writable(&self, file: InodeId) -> Result<(), Status> {
+        if !self.delegations.is_idle() {
+            Box::pin(self.pass(Order::Change(file)))
+                .await?
+                .note_outcome();
+            Box::pin(self.until_log(|it| it.has_stored(Some(file)))).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the chains have all data of a file that no buffer has.
+    pub(crate) async fn until_readable(&self, file: InodeId) -> Result<(), Status> {
+        if self.delegations.has_data_of(file) {
+            Box::pin(self.pass(Order::Read(file))).await?;
+            Box::pin(self.until_log(|it| it.has_stored(Some(file)))).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all changes so far are durable, for an fsync of this inode (protocol DG10).
+    pub(crate) async fn until_durable(&self, inode: InodeId) -> Result<(), Status> {
+        self.delegations.note_durable(inode);
+        if !self.delegations.is_idle() {
+            Box::pin(self.pass(Order::Change(inode)))
+                .await?
+                .note_outcome();
+            Box::pin(self.until_log(|it| it.has_stored(None))).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits the log, and ends its epoch, because the client ends.
+    pub(crate) async fn end_log(&self) {
+        self.delegations.enable(false);
+        self.delegations.lock().end_at_once(self.env().now());
+        self.delegations.may_send.notify_one();
+        if let Err(status) = self
+            .until_log(|it| Ok(!it.has_begun() && it.refused.is_empty()))
+            .await
+        {
+            tracing::warn!(%status, "the write-back log is not committed");
+        }
+    }
+}

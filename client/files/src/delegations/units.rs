@@ -1,0 +1,236 @@
+//! Which units the mount holds, asks for and avoids, and its credit in quotas (protocol DG2, DG10,
+//! DG14). Pure: the caller passes the time.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use common::env::Instant;
+use types::{id::InodeId, lease::Unit, limit::Amount, rpc::meta::UNITS_MAX};
+
+/// The mount asks for units after so many changes within `RECENT`.
+const CHANGES: usize = 8;
+/// It returns a unit that it has not changed for this long.
+pub(super) const RECENT: Duration = Duration::from_secs(1);
+/// After a refusal or a recall, it does not ask for that unit for this long.
+pub(super) const AVOIDED: Duration = Duration::from_secs(60);
+/// The most units that it avoids, and files whose removal must be durable.
+const REMEMBERED_MAX: usize = 65_536;
+
+#[derive(Debug)]
+struct Held {
+    used: Instant,
+    /// The tops of the quotas of a directory.
+    quotas: Vec<InodeId>,
+}
+
+/// Things that the mount remembers for `AVOIDED`. If there are too many, all things count.
+#[derive(Debug)]
+struct Recent<T> {
+    until: BTreeMap<T, Instant>,
+    /// In the order in which they were added.
+    added: VecDeque<(T, Instant)>,
+    all_until: Option<Instant>,
+}
+
+impl<T> Default for Recent<T> {
+    fn default() -> Self {
+        Self {
+            until: BTreeMap::new(),
+            added: VecDeque::new(),
+            all_until: None,
+        }
+    }
+}
+
+impl<T: Ord + Copy> Recent<T> {
+    fn add(&mut self, thing: T, now: Instant) {
+        while let Some((old, _)) = self.added.pop_front_if(|it| it.1 <= now) {
+            match self.until.get(&old) {
+                Some(until) if *until > now => self.added.push_back((old, *until)),
+                _ => drop(self.until.remove(&old)),
+            }
+        }
+        if self.until.len() >= REMEMBERED_MAX {
+            self.all_until = Some(now + AVOIDED);
+        } else if self.until.insert(thing, now + AVOIDED).is_none() {
+            self.added.push_back((thing, now + AVOIDED));
+        }
+    }
+
+    fn has(&self, thing: T, now: Instant) -> bool {
+        self.until
+            .get(&thing)
+            .copied()
+            .max(self.all_until)
+            .is_some_and(|until| until > now)
+    }
+}
+
+/// The delegations of the present epoch.
+#[derive(Debug, Default)]
+pub(super) struct Units {
+    held: BTreeMap<Unit, Held>,
+    /// With the numbers of their entries `Acquire`.
+    asked: BTreeMap<Unit, u64>,
+    avoided: Recent<Unit>,
+    durable: Recent<InodeId>,
+    /// The times of the last changes.
+    changes: VecDeque<Instant>,
+    credits: BTreeMap<InodeId, Amount>,
+}
+
+impl Units {
+    /// Counts a change that a program asks for.
+    pub(super) fn count_change(&mut self, now: Instant) {
+        if self.changes.len() > CHANGES {
+            self.changes.pop_front();
+        }
+        self.changes.push_back(now);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.asked.is_empty()
+    }
+
+    pub(super) fn holds(&self, unit: Unit) -> bool {
+        self.held.contains_key(&unit)
+    }
+
+    /// The directories that the mount holds.
+    pub(super) fn directories(&self) -> impl Iterator<Item = InodeId> {
+        self.held.keys().map_while(|unit| match unit {
+            Unit::Directory(id) => Some(*id),
+            Unit::Group(_) => None,
+        })
+    }
+
+    /// The number of the entry that asks for a unit.
+    pub(super) fn asked(&self, unit: Unit) -> Option<u64> {
+        self.asked.get(&unit).copied()
+    }
+
+    pub(super) fn may_ask(&self, unit: Unit, now: Instant) -> bool {
+        let is_active = self.changes.len() > CHANGES && self.changes[0] + RECENT > now;
+        is_active && !self.avoided.has(unit, now)
+    }
+
+    pub(super) fn note_asked(&mut self, unit: Unit, number: u64) {
+        assert!(!self.holds(unit), "the mount asks only for what it lacks");
+        self.asked.insert(unit, number);
+    }
+
+    /// Takes the answer to the entry with this number: the quotas of the unit if it is granted. A
+    /// grant is ignored if a `Return` follows its entry.
+    pub(super) fn answer(
+        &mut self,
+        unit: Unit,
+        number: u64,
+        quotas: Option<&[InodeId]>,
+        now: Instant,
+    ) {
+        if self.asked(unit) == Some(number) {
+            self.asked.remove(&unit);
+            match quotas {
+                Some(quotas) => self.add(unit, quotas.to_vec(), now),
+                None => self.avoided.add(unit, now),
+            }
+        }
+    }
+
+    pub(super) fn add(&mut self, unit: Unit, quotas: Vec<InodeId>, now: Instant) {
+        self.held.insert(unit, Held { used: now, quotas });
+    }
+
+    /// Notes a change of a unit.
+    pub(super) fn touch(&mut self, unit: Unit, now: Instant) {
+        self.held
+            .get_mut(&unit)
+            .expect("only held units are changed")
+            .used = now;
+    }
+
+    /// Returns whether the mount has held the unit, or has asked for it.
+    pub(super) fn remove(&mut self, unit: Unit) -> bool {
+        self.held.remove(&unit).is_some() | self.asked.remove(&unit).is_some()
+    }
+
+    pub(super) fn avoid(&mut self, unit: Unit, now: Instant) {
+        self.avoided.add(unit, now);
+    }
+
+    /// Forgets what belongs to an epoch.
+    pub(super) fn clear(&mut self) {
+        self.held.clear();
+        self.asked.clear();
+        self.credits.clear();
+    }
+
+    /// The units that have not changed for a while.
+    pub(super) fn idle(&self, now: Instant) -> Vec<Unit> {
+        let idle = self.held.iter().filter(|(_, it)| it.used + RECENT <= now);
+        idle.map(|(unit, _)| *unit).collect()
+    }
+
+    /// If there is no space for a few more units: those that have not changed for the longest time.
+    pub(super) fn surplus(&self) -> Vec<Unit> {
+        if self.held.len() + self.asked.len() < UNITS_MAX {
+            return Vec::new();
+        }
+        let mut all = Vec::from_iter(self.held.iter().map(|(unit, it)| (it.used, *unit)));
+        all.sort_unstable();
+        all.into_iter()
+            .take(UNITS_MAX / 16)
+            .map(|it| it.1)
+            .collect()
+    }
+
+    pub(super) fn note_durable(&mut self, inode: InodeId, now: Instant) {
+        self.durable.add(inode, now);
+    }
+
+    /// Whether a program has synced or locked a file a moment ago.
+    pub(super) fn is_durable(&self, inode: InodeId, now: Instant) -> bool {
+        self.durable.has(inode, now)
+    }
+
+    /// The tops of the quotas of a directory that the mount holds.
+    pub(super) fn quotas(&self, directory: InodeId) -> &[InodeId] {
+        self.held
+            .get(&Unit::Directory(directory))
+            .map_or(&[], |it| &it.quotas)
+    }
+
+    pub(super) fn set_credits(&mut self, credits: &[(InodeId, Amount)]) {
+        self.credits.extend(credits.iter().copied());
+    }
+
+    /// What may be added to a directory.
+    pub(super) fn credit(&self, directory: InodeId) -> Amount {
+        let credits = self
+            .quotas(directory)
+            .iter()
+            .map(|top| self.credits.get(top).copied().unwrap_or_default());
+        let all = Amount {
+            bytes: u64::MAX,
+            files: u64::MAX,
+        };
+        credits.fold(all, |least, it| Amount {
+            bytes: least.bytes.min(it.bytes),
+            files: least.files.min(it.files),
+        })
+    }
+
+    /// Changes the credit of each quota of a directory.
+    pub(super) fn change_credit(&mut self, directory: InodeId, change: impl Fn(Amount) -> Amount) {
+        for top in self
+            .held
+            .get(&Unit::Directory(directory))
+            .into_iter()
+            .flat_map(|it| &it.quotas)
+        {
+            self.credits.entry(*top).and_modify(|it| *it = change(*it));
+        }
+    }
+}
