@@ -17,6 +17,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
+use types::id::InodeId;
 
 use common::{
     env::{Env, Instant, Mistake},
@@ -165,6 +166,19 @@ impl State {
     fn next(&mut self) -> u64 {
         self.number += 1;
         self.number
+    }
+
+    /// Notes that another client changes this fact.
+    fn notice(&mut self, fact: &Fact, number: u64) {
+        self.notices[slot(fact)] = number;
+        let implied = match *fact {
+            // The author of a removal gets no other notice, and its programs must not open the
+            // file without asking.
+            Fact::File(inode) => Fact::Inode(inode),
+            Fact::Name(directory, _) => Fact::Directory(directory),
+            _ => return,
+        };
+        self.notices[slot(&implied)] = number;
     }
 
     /// No own change of this fact has a higher number.
@@ -320,9 +334,7 @@ impl MetaLeases {
     pub(crate) fn except(&self, facts: &[Fact]) {
         let mut state = self.state.lock();
         let number = state.next();
-        facts
-            .iter()
-            .for_each(|fact| state.notices[slot(fact)] = number);
+        facts.iter().for_each(|fact| state.notice(fact, number));
     }
 
     fn since(&self, number: u64) -> Since {
@@ -372,6 +384,15 @@ impl MetaLeases {
                 }
             }
         }
+    }
+
+    /// Whether a directory still has exactly the names that it had at `since`.
+    pub fn has_same_names(&self, directory: InodeId, since: Since) -> bool {
+        // Own changes count for the first fact, and notices of single names for the second one.
+        let facts = [Fact::Inode, Fact::Directory, Fact::Names];
+        facts
+            .into_iter()
+            .all(|fact| !self.left(&fact(directory), since).is_zero())
     }
 
     /// Whether what was asked for at `since` can never be valid again. `left` is also zero while a
@@ -635,12 +656,7 @@ impl MetaLeases {
             self.keep(Counter::Polled, monotonic_ns().saturating_sub(age));
         }
         for fact in &reply.notices {
-            state.notices[slot(fact)] = number;
-            if let Fact::File(inode) = fact {
-                // The author of a removal gets no other notice, and its programs must not open the
-                // file without asking.
-                state.notices[slot(&Fact::Inode(*inode))] = number;
-            }
+            state.notice(fact, number);
         }
         state.validity = Validity::Leased(sent.at + TERM);
     }

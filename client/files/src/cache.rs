@@ -15,6 +15,7 @@ pub(crate) mod inode;
 mod names;
 pub(crate) mod record;
 mod tenant;
+mod trees;
 
 use std::{
     collections::{HashMap, VecDeque},

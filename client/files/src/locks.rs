@@ -167,6 +167,7 @@ impl Locks {
         self.ctx.client.meta.check_admitted()?;
         let open = self.ctx.handles.file(handle)?;
         self.ctx.delegations.check_handle(open.id)?;
+        self.ctx.delegations.note_durable(open.file.inode);
         let losses = || self.ctx.losses();
         if self.table.has_lost(open.file.inode, losses) {
             Err(lock_has_ended(&open.file))

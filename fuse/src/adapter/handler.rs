@@ -269,8 +269,12 @@ impl Adapter {
     }
 
     fn getxattr(&self, header: Header, name: &[u8], size: u32, reply: Reply) {
-        let (identity, inode) = (self.identity(header), self.inode(header.inode));
-        let name = name.to_vec();
+        let inode = self.inode(header.inode);
+        // The kernel asks for the capabilities of each file that is written.
+        if self.core.files.cached_xattr(inode, name) == Some(None) {
+            return reply.error(Errno::NODATA.raw_os_error());
+        }
+        let (identity, name) = (self.identity(header), name.to_vec());
         let kept = self.core.still_kept(header.thread, inode);
         let work = move |core: Arc<Core>| async move {
             let _kept = kept;

@@ -175,7 +175,7 @@ pub(crate) fn find_fatal_signal(thread: u32) -> Option<bool> {
     if status.is_empty() {
         return (!threads::is_hidden(thread)).then_some(false);
     }
-    Some(is_killed(&status) || threads::has_died_of_signal(thread, &status))
+    Some(is_killed(&status) || threads::has_died_of_signal(thread))
 }
 
 /// Whether a thread has a signal that ends it, according to `/proc/<tid>/status`. The kernel turns

@@ -58,13 +58,15 @@ impl Writers {
     /// A thread closes a descriptor of a handle. Returns whether a signal ends a writer. Of a
     /// handle that the previous process has opened, each process counts as a writer.
     pub(crate) fn is_killed_at_flush(&self, handle: HandleId, thread: u32) -> bool {
-        let status = threads::status(thread);
-        let Some(process) = threads::process_in(&status).filter(|_| threads::exits(&status)) else {
+        if !threads::exits(thread) {
+            return false;
+        }
+        let Some(process) = threads::process_in(&threads::status(thread)) else {
             return false;
         };
         let was_writer =
             (self.handles.lock().get_mut(&handle)).is_none_or(|it| it.all.remove(&process));
-        was_writer && threads::has_died_of_signal(thread, &status)
+        was_writer && threads::has_died_of_signal(thread)
     }
 
     pub(crate) fn released(&self, handle: HandleId) {

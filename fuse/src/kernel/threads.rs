@@ -149,14 +149,17 @@ pub(crate) fn process_in(status: &str) -> Option<u32> {
     line?.trim().parse().ok()
 }
 
-/// Whether the thread with this status closes its files at its end. It has no memory any more then.
-pub(crate) fn exits(status: &str) -> bool {
-    !status.is_empty() && !status.contains("\nVmSize:")
+/// Whether a thread closes its files at its end. It has no memory any more then. Each close asks
+/// this, and `statm` is the cheapest file that says it.
+pub(crate) fn exits(thread: u32) -> bool {
+    let mut size = [0; 2];
+    let read =
+        File::open(format!("/proc/{thread}/statm")).and_then(|it| it.read_exact_at(&mut size, 0));
+    read.is_ok() && size == *b"0 "
 }
 
-/// Whether a thread is in its exit, and a signal was the cause. `status` is its
-/// `/proc/<tid>/status`. False if the thread cannot be seen.
-pub(crate) fn has_died_of_signal(thread: u32, status: &str) -> bool {
+/// Whether a thread is in its exit, and a signal was the cause. False if it cannot be seen.
+pub(crate) fn has_died_of_signal(thread: u32) -> bool {
     // The `stat` of any other thread can wait for a program that starts from this mount.
     let exit_code = || {
         let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
@@ -168,7 +171,7 @@ pub(crate) fn has_died_of_signal(thread: u32, status: &str) -> bool {
             .parse::<i32>()
             .ok()
     };
-    exits(status) && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
+    exits(thread) && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
 }
 
 /// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides

@@ -360,12 +360,7 @@ async fn may_delegate(
         uses.iter()
             .all(|used| grant::check(it, inode, *used).is_ok())
     };
-    let is_plain = inode.id != ROOT_INODE
-        && inode.nlink > 0
-        && inode.data_set.is_none()
-        && inode.origin().is_none()
-        && !inode.is_in_snapshot()
-        && !inode.is_protected();
+    let is_plain = inode.id != ROOT_INODE && inode.is_ordinary() && !inode.is_protected();
     if !is_plain
         || !ctx.caller.grant.as_ref().is_none_or(is_granted)
         || limit::member(txn, inode).await?.cache.is_some()

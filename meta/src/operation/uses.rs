@@ -103,6 +103,8 @@ uses! {
     Publish(it): false, [it.parent => Use::Change, it.inode => Use::Link, it.inode => Use::Write];
     // The operation checks the permission only for the first page.
     ReadDir(it): true, [it.inode => Use::Read];
+    // The operation leaves out the directories that the grant does not cover.
+    ReadTree(_): false, [];
     StatFs(()): true, [];
     GetXattr(it): false, [it.inode => Use::Look];
     ListXattrs(it): false, [it.inode => Use::Look];

@@ -7,6 +7,7 @@ pub mod make_node;
 pub mod mkdir;
 pub mod publish;
 pub mod read_dir;
+pub mod read_tree;
 pub mod rename;
 pub mod rmdir;
 pub mod symlink;

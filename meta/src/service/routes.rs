@@ -1,7 +1,7 @@
 //! Routes requests from the network to the operations.
 
 use std::sync::Arc;
-use types::rpc::meta::RefusedData;
+use types::rpc::meta::{ReadTree, RefusedData};
 
 use net::Router;
 use types::{
@@ -64,6 +64,7 @@ fn file_routes(namespace: &Arc<Namespace>) -> Router<Arc<Namespace>> {
         .operation::<CreateUnnamed>()
         .operation::<Publish>()
         .operation::<ReadDir>()
+        .operation::<ReadTree>()
         .operation::<GetXattr>()
         .operation::<ListXattrs>()
         .operation::<SetXattr>()

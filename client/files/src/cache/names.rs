@@ -246,20 +246,58 @@ impl NameCache {
         names.count += 1;
     }
 
-    /// Whether it is known that a directory has no names.
-    pub(crate) fn is_empty(&self, directory: InodeId) -> bool {
+    /// All names of a directory in byte order, if they are known and at most `count_max`.
+    pub(crate) fn all(
+        &self,
+        directory: InodeId,
+        count_max: usize,
+    ) -> Option<Vec<(Vec<u8>, InodeId)>> {
         let names = self.names.lock();
-        let is_valid = |fact, since| !self.leases.left(&fact, since).is_zero();
-        names.directories.get(&directory).is_some_and(|known| {
-            // A name that another client has added also changes the attributes.
-            let is_complete = |since| {
-                is_valid(Fact::Inode(directory), since) && is_valid(Fact::Names(directory), since)
-            };
-            known.complete_since.is_some_and(is_complete)
-                && known.names.iter().all(|(name, (inode, since))| {
-                    inode.is_none() && is_valid(Fact::Name(directory, name.to_vec()), *since)
-                })
-        })
+        let known = names.directories.get(&directory)?;
+        known
+            .complete_since
+            .filter(|it| self.leases.has_same_names(directory, *it))?;
+        let mut all = Vec::new();
+        for (name, (inode, since)) in BTreeMap::from_iter(
+            known
+                .names
+                .iter()
+                .filter(|it| it.1.0.is_some())
+                .take(count_max + 1),
+        ) {
+            all.push((name.to_vec(), (*inode)?));
+            self.is_valid(Name::new(directory, name), *since)
+                .then_some(())?;
+        }
+        // An outdated entry can stand for a name that this client has added. Listings leave out the
+        // name of the snapshots, unless it is an ordinary one.
+        let is_missing = |(name, (_, since)): (&Box<[u8]>, &Known)| {
+            self.is_valid(Name::new(directory, name), *since)
+        };
+        let is_exact = all.len() <= count_max
+            && all.iter().all(|it| it.0 != SNAPSHOTS)
+            && known
+                .names
+                .iter()
+                .filter(|it| it.1.0.is_none())
+                .all(is_missing);
+        is_exact.then_some(all)
+    }
+
+    fn is_valid(&self, Name { directory, name }: Name<'_>, since: Since) -> bool {
+        !self
+            .leases
+            .left(&Fact::Name(directory, name.to_vec()), since)
+            .is_zero()
+    }
+
+    /// Whether all names of a directory were known at some time.
+    pub(crate) fn was_listed(&self, directory: InodeId) -> bool {
+        let names = self.names.lock();
+        names
+            .directories
+            .get(&directory)
+            .is_some_and(|it| it.complete_since.is_some())
     }
 
     /// What the known names of a directory have led to, in the order of the names. Empty for a large

@@ -41,7 +41,7 @@ const RESERVED_MIN: u64 = 64 << 10;
 /// An inode with so many names gets another one only from a server, which knows the limit.
 const LINKS_MAX: u32 = 1024;
 
-/// The removal of a tree asks ahead for so many units, which it finds among so many names.
+/// A change of a tree asks ahead for so many units, which it finds among so many names.
 const UNITS_AHEAD: u64 = 64;
 const NAMES_AHEAD: usize = 4096;
 
@@ -217,11 +217,8 @@ impl Deferring {
 
 /// Whether the servers treat an inode as the functions here do.
 fn is_plain(inode: &Inode) -> bool {
-    inode.nlink > 0
+    inode.is_ordinary()
         && inode.id != ROOT_INODE
-        && inode.data_set.is_none()
-        && inode.origin().is_none()
-        && !inode.is_in_snapshot()
         && !inode.is_protected()
         && inode.check_supported().is_ok()
 }
@@ -636,7 +633,7 @@ impl Turn<'_> {
         {
             return Err(Declined::Until(number));
         }
-        self.hold_for_removal(&directory, &inode)?;
+        self.hold_in_walk(&[&directory, &inode], (directory.id, id))?;
         // In this order. A program that opens the file now either counts as open, or asks a server.
         self.ctx.cache.invalidate(id);
         self.ctx.recently_renamed.add(id);
@@ -657,8 +654,10 @@ impl Turn<'_> {
 
     fn rmdir(&mut self, user: User<'_>, name: Name<'_>) -> Tried<Made> {
         let (mut parent, inode) = self.existing_name(user, name)?;
-        require(inode.kind() == FileKind::Directory && self.ctx.cache.names.is_empty(inode.id))?;
-        self.hold_for_removal(&parent, &inode)?;
+        require(
+            inode.kind() == FileKind::Directory && self.ctx.cache.names.all(inode.id, 0).is_some(),
+        )?;
+        self.hold_in_walk(&[&parent, &inode], (parent.id, inode.id))?;
         // The server ends the delegation with the directory.
         self.state.units.remove(Unit::Directory(inode.id));
         self.ctx.cache.names.forget(inode.id);
@@ -675,31 +674,19 @@ impl Turn<'_> {
         Ok(self.append(deferred, None, vec![parent], None))
     }
 
-    /// Like `hold`. If the removal has to wait for a grant anyway, it also asks for what a program
-    /// that removes a tree needs next (protocol DG5).
-    fn hold_for_removal(&mut self, directory: &Inode, inode: &Inode) -> Tried<()> {
+    /// Like `hold`, for the change of an inode in a directory. If that has to wait for a grant anyway,
+    /// it also asks for what a program that walks through the tree needs next (protocol DG5).
+    fn hold_in_walk(&mut self, inodes: &[&Inode], position: (InodeId, InodeId)) -> Tried<()> {
         let last = self.state.log.last();
-        let held = self.hold(&[directory, inode]);
+        let held = self.hold(inodes);
         if !matches!(held, Err(Declined::Until(number)) if number > last) {
             return held;
         }
-        let cache = &self.ctx.cache;
-        let following = |(parent, child): (InodeId, InodeId)| {
-            let listed = self
-                .ctx
-                .handles
-                .is_listing(parent)
-                .then(|| cache.names.inodes_in(parent));
-            listed
-                .unwrap_or_default()
-                .into_iter()
-                .skip_while(move |it| *it != child)
-        };
-        let levels = std::iter::once((directory.id, inode.id))
-            .chain(directory.parent().map(|it| (it, directory.id)));
-        let next = levels.flat_map(following).take(NAMES_AHEAD);
-        let units = next.filter_map(|id| cache.valid(id, |it, _| (Unit::of(it), id)));
-        for (unit, id) in units {
+        let Context { cache, handles, .. } = self.ctx;
+        let next = cache
+            .following(position, |it| handles.is_listing(it))
+            .take(NAMES_AHEAD);
+        for (unit, id) in next.filter_map(|id| cache.valid(id, |it, _| (Unit::of(it), id))) {
             let state = &mut *self.state;
             if !state.units.holds(unit)
                 && state.units.may_ask(unit, self.now)
@@ -740,7 +727,10 @@ impl Turn<'_> {
                 || before.filesets().is_empty()
                 || self.state.units.directories().any(is_covered),
         )?;
-        self.hold(&[&before])?;
+        match before.parent() {
+            Some(parent) => self.hold_in_walk(&[&before], (parent, id))?,
+            None => self.hold(&[&before])?,
+        }
         Ok(self.append(
             user.deferred(edit.at_ns, id, DeferredChange::Edit(edit)),
             Some(after),

@@ -77,6 +77,7 @@ ordered! {
     Lookup(it) => Order::Read(it.parent), found => vec![found];
     LookupAll(it) => Order::Read(it.parent), found => found.iter().flatten().collect();
     ReadDir(it) => Order::Read(it.inode), page => page.entries.iter().flat_map(|it| &it.inode).collect();
+    ReadTree(it) => Order::Read(it[0]), all => all.iter().flat_map(meta::WholeDirectory::inodes).collect();
     GetAttr(it) => Order::Read(it.inode);
     GetWriters(it) => Order::Read(it.inode);
     GetXattr(it) => Order::Read(it.inode);

@@ -50,6 +50,8 @@ struct EntryRecord<C, L> {
 pub(super) struct Records {
     handover: Handover,
     epoch: Mutex<(EpochRecord, HandoverRecord)>,
+    /// A previous process has served the mount.
+    is_resumed: bool,
 }
 
 impl Records {
@@ -65,6 +67,7 @@ impl Records {
         );
         let records = Self {
             handover: handover.clone(),
+            is_resumed: found.is_some(),
             epoch: Mutex::new(found.unwrap_or_default()),
         };
         records.change_epoch(|it| it.id = it.id.max(1));
@@ -182,7 +185,7 @@ impl Records {
         }
         state.inherit(epoch.id, now);
         // The previous process has not said which files programs have synced.
-        if epoch.id > 1 || state.has_begun() {
+        if self.is_resumed {
             state.pause(now + AVOIDED);
         }
         state

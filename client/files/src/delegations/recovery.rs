@@ -4,7 +4,9 @@
 //! nearest directory of the old path that the owner can still write. Every step can be repeated, so
 //! the next process begins again if this one dies.
 
+use std::collections::VecDeque;
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
+use types::rpc::meta::{AttrChange, SetAttr, SetAttrRequest};
 
 use common::{backoff::Backoff, buf::SharedBuf};
 use types::{
@@ -116,39 +118,40 @@ pub(super) async fn save_all(ctx: &Context) {
         );
         (Vec::from_iter(changes), state.epoch())
     };
-    for ((base, uid), lost) in sort(&changes, ctx.top()) {
+    let (mut left, mut backoff) = (
+        VecDeque::from_iter(sort(&changes, ctx.top())),
+        Backoff::new(PAUSES[0], PAUSES[1]),
+    );
+    while let Some(((base, uid), lost)) = left.pop_front() {
         let name = format!(
             "penstock-recovery-{:08x}-{epoch}-{uid}-{base}",
             ctx.client.id.0 & 0xffff_ffff
         );
-        let mut backoff = Backoff::new(PAUSES[0], PAUSES[1]);
-        let directory = loop {
-            match (Saver {
-                ctx,
-                owner: &lost.owner,
-            })
-            .save(base, name.as_bytes(), &lost)
-            .await
-            {
-                Ok(directory) => break directory,
-                Err(_) if ctx.check_connected().is_err() => return,
-                Err(status) => {
-                    tracing::warn!(%status, "the files of discarded changes cannot be saved yet")
-                }
-            }
-            backoff.wait(ctx.env()).await;
+        let saver = Saver {
+            ctx,
+            owner: &lost.owner,
         };
-        let path = format!("{name} in {}", ctx.describe(directory));
-        tracing::error!(
-            directory = path,
-            "discarded changes and their files are saved"
-        );
-        delegations
-            .lock()
-            .fence
-            .get_or_insert_default()
-            .saved_in
-            .push(path);
+        match saver.save_nearby(base, name.as_bytes(), &lost).await {
+            Ok(directory) => {
+                let path = format!("{name} in {}", ctx.describe(directory));
+                tracing::error!(
+                    directory = path,
+                    "discarded changes and their files are saved"
+                );
+                delegations
+                    .lock()
+                    .fence
+                    .get_or_insert_default()
+                    .saved_in
+                    .push(path);
+            }
+            Err(_) if ctx.check_connected().is_err() => return,
+            Err(status) => {
+                tracing::warn!(uid, %status, "the files of discarded changes cannot be saved yet");
+                left.push_back(((base, uid), lost));
+                backoff.wait(ctx.env()).await;
+            }
+        }
     }
     // The requests here have passed the cache.
     ctx.leases().forget_all();
@@ -179,9 +182,9 @@ impl Saver<'_> {
         self.ctx.client.meta.call::<M>(self.owner, &request).await
     }
 
-    /// Returns the directory in which the recovery directory lies.
-    async fn save(&self, base: InodeId, name: &[u8], lost: &Lost) -> Result<InodeId, Status> {
-        let (above, directory) = self.recovery_directory(base, name).await?;
+    /// Fills a recovery directory in `base`.
+    async fn save(&self, base: InodeId, name: &[u8], lost: &Lost) -> Result<(), Status> {
+        let directory = self.directory(base, name).await?;
         let list = self.ctx.buffers().copy_from(lost.list.as_bytes()).freeze();
         self.write(directory, LIST, Some(list)).await?;
         for (inode, (path, data)) in &lost.files {
@@ -201,19 +204,20 @@ impl Saver<'_> {
             self.write(parent, &name, data.as_ref().map(|it| it.bytes.clone()))
                 .await?;
         }
-        Ok(above)
+        Ok(())
     }
 
-    /// Makes a directory in `base`, or in the nearest directory above it. Returns both.
-    async fn recovery_directory(
+    /// Like `save`, in the nearest directory that takes the files. Returns that directory.
+    async fn save_nearby(
         &self,
         mut base: InodeId,
         name: &[u8],
-    ) -> Result<(InodeId, InodeId), Status> {
+        lost: &Lost,
+    ) -> Result<InodeId, Status> {
         use StatusCode::{AccessDenied, NotPermitted, QuotaExceeded, ReadOnly, Stale};
         loop {
-            let status = match self.directory(base, name).await {
-                Ok(made) => return Ok((base, made)),
+            let status = match self.save(base, name, lost).await {
+                Ok(()) => return Ok(base),
                 Err(status)
                     if [AccessDenied, NotPermitted, QuotaExceeded, ReadOnly, Stale]
                         .contains(&status.code) =>
@@ -223,7 +227,8 @@ impl Saver<'_> {
                 Err(status) => return Err(status),
             };
             if base == self.ctx.top() {
-                return Err(status);
+                self.make_for_owner(base, name).await.map_err(|_| status)?;
+                return self.save(base, name, lost).await.map(|()| base);
             }
             let stored = self.ask::<GetAttr>(InodeRequest { inode: base }).await.ok();
             let known = || {
@@ -238,6 +243,32 @@ impl Saver<'_> {
                 .or_else(known)
                 .unwrap_or(self.ctx.top());
         }
+    }
+
+    /// Makes a directory as the superuser, for an owner who may write nowhere.
+    async fn make_for_owner(&self, parent: InodeId, name: &[u8]) -> Result<(), Status> {
+        let root = Saver {
+            ctx: self.ctx,
+            owner: &Identity::root(),
+        };
+        let inode = match root.directory(parent, name).await {
+            // It has its owner already, or `save` refuses it.
+            Err(status) if status.code == StatusCode::AccessDenied => return Ok(()),
+            made => made?,
+        };
+        let owner = self.ctx.acting(self.owner);
+        let change = AttrChange {
+            uid: Some(owner.uid),
+            gid: Some(owner.gid),
+            ..AttrChange::default()
+        };
+        root.ask::<SetAttr>(SetAttrRequest {
+            inode,
+            change,
+            session: None,
+        })
+        .await
+        .map(drop)
     }
 
     /// Makes a directory, or finds the one that this user has made before.

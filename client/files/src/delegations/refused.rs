@@ -54,10 +54,14 @@ pub(super) async fn store(ctx: Arc<Context>, mut file: File, running: Option<Sto
     }
     // It has got the mark.
     ctx.cache.invalidate(file.inode);
-    if let Some(data) = file.data.clone()
-        && let Err(status) = keep_writing(&ctx, &mut file, data, running).await
-    {
-        return tracing::error!(file = name, %status, "data that a program has written is lost");
+    if let Some(data) = file.data.clone() {
+        if let Err(status) = keep_writing(&ctx, &mut file, data, running).await {
+            return tracing::error!(file = name, %status, "data that a program has written is lost");
+        }
+    } else {
+        let message = "the previous process of the mount has not left the data of this file";
+        ctx.errors
+            .add(file.inode, Status::new(StatusCode::DataLost, message));
     }
     ctx.cache.invalidate(file.inode);
     delegations.lock().refused.remove(&file.inode);

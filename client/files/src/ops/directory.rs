@@ -2,8 +2,9 @@
 
 use crate::cache::Names;
 use crate::delegations::Request;
-use client::Since;
+use client::{Reply, Since};
 use futures::future::BoxFuture;
+use types::rpc::meta::{ReadDirReply, ReadDirRequest};
 use types::{
     dentry::Name,
     id::InodeId,
@@ -209,32 +210,51 @@ impl FileSystem {
     ) -> Result<(), Status> {
         let attributes = content == ListContent::Attributes;
         while let Step::Fetch(request) = stream.step(wanted, attributes) {
-            let reply = self.ctx.send::<ReadDir>(&handle.identity, &request).await;
-            let page = reply.value?;
-            self.parts
-                .prefetch
-                .learn_page(request.inode, &page, reply.since);
-            if request.after.is_empty() && !page.more {
-                let names = page
-                    .entries
-                    .iter()
-                    .map(|it| (it.name.clone(), it.dentry.inode))
-                    .collect();
-                self.ctx.cache.listed(
-                    request.inode,
-                    Names {
-                        names,
-                        since: reply.since,
-                    },
-                );
-            }
-            let has_entries = stream.accept(&request, page, reply.since);
+            let Reply { value, since } = self.page(&handle.identity, &request).await?;
+            let has_entries = stream.accept(&request, value, since);
             handle.keep(stream);
             if !has_entries {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// A page of a directory, from the cache if possible.
+    async fn page(
+        &self,
+        identity: &Identity,
+        request: &ReadDirRequest,
+    ) -> Result<Reply<ReadDirReply>, Status> {
+        let (cache, prefetch, directory) = (&self.ctx.cache, &self.parts.prefetch, request.inode);
+        let cached = || {
+            let since = self.leases().asks().cacheable();
+            let value = cache.listing(&self.ctx.acting(identity), directory, request.attributes)?;
+            Some(Reply { value, since })
+        };
+        let is_first = request.after.is_empty();
+        if is_first {
+            if let Some(page) = cached() {
+                return Ok(page);
+            }
+            if prefetch.read_tree(identity, directory).await
+                && let Some(page) = cached()
+            {
+                return Ok(page);
+            }
+        }
+        let Reply { value, since } = self.ctx.send::<ReadDir>(identity, request).await;
+        let value = value?;
+        prefetch.learn_page(directory, &value, since);
+        if is_first && !value.more {
+            let names = value
+                .entries
+                .iter()
+                .map(|it| (it.name.clone(), it.dentry.inode))
+                .collect();
+            cache.listed(directory, Names { names, since });
+        }
+        Ok(Reply { value, since })
     }
 
     /// `None` when the entry was removed since the page was read.

@@ -1,14 +1,15 @@
 //! Asks for names and attributes before programs do (protocol LE11).
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use client::Reply;
+use common::{env::Instant, sync::Mutex};
 use types::{
     dentry::Name,
     id::InodeId,
     inode::FileKind,
     lease::Fact,
-    rpc::meta::{ReadDir, ReadDirReply, ReadDirRequest},
+    rpc::meta::{ROOTS_MAX, ReadDir, ReadDirReply, ReadDirRequest, ReadTree},
     user::Identity,
 };
 
@@ -23,15 +24,27 @@ const AHEAD: u32 = 512;
 /// So many names of a listing come with their attributes, if programs look for existing files.
 const DESCRIBED: u32 = 256;
 
+/// A program walks through a tree if so many directories were listed for the first time within
+/// `WALK_TIME`.
+const WALK_LISTINGS: usize = 3;
+const WALK_TIME: Duration = Duration::from_secs(1);
+/// The next directories of a walk are searched among so many names.
+const WALK_NAMES: usize = 4096;
+
 /// Fills the cache with names and attributes that programs will probably ask for.
 #[derive(Debug)]
 pub(crate) struct Prefetch {
     ctx: Arc<Context>,
+    /// When programs have last listed unknown directories in known ones.
+    walked: Mutex<VecDeque<Instant>>,
 }
 
 impl Prefetch {
     pub(crate) fn new(ctx: &Arc<Context>) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone() })
+        Arc::new(Self {
+            ctx: ctx.clone(),
+            walked: Mutex::default(),
+        })
     }
 
     /// Notes a lookup that needed a server, and may ask for more in the background. If that fails,
@@ -68,6 +81,47 @@ impl Prefetch {
                 this.ctx.cache.names.got_ahead(directory);
             });
         }
+    }
+
+    /// To be called before a server is asked for a listing. If a program walks through a tree, this
+    /// gets the directory and the next ones, and returns true (protocol LE15).
+    pub(crate) async fn read_tree(&self, identity: &Identity, directory: InodeId) -> bool {
+        let cache = &self.ctx.cache;
+        let is_new = |id| !cache.names.was_listed(id);
+        let parent = |id| {
+            cache
+                .valid(id, |it, _| it.parent().filter(|_| it.is_ordinary()))
+                .flatten()
+        };
+        let Some(above) =
+            parent(directory).filter(|it| is_new(directory) && !is_new(*it) && self.is_walking())
+        else {
+            return false;
+        };
+        let next = cache
+            .following((above, directory), |it| !is_new(it))
+            .take(WALK_NAMES);
+        let roots = next.filter(|it| *it == directory || is_new(*it) && parent(*it).is_some());
+        let roots = Vec::from_iter(roots.take(ROOTS_MAX));
+        // After a failure, the ordinary listing returns the error.
+        let Reply { value, since } = self.ctx.send::<ReadTree>(identity, &roots).await;
+        for whole in value.unwrap_or_default() {
+            whole.inodes().for_each(|it| cache.learn(it, since));
+            let names = whole
+                .entries
+                .into_iter()
+                .map(|(name, inode)| (name, inode.id))
+                .collect();
+            cache.listed(whole.directory.id, Names { names, since });
+        }
+        true
+    }
+
+    /// Counts the first listing of a directory.
+    fn is_walking(&self) -> bool {
+        let (mut walked, now) = (self.walked.lock(), self.ctx.env().now());
+        walked.push_back(now);
+        walked.len() >= WALK_LISTINGS && walked.pop_front().is_some_and(|it| now < it + WALK_TIME)
     }
 
     /// `None` if the request fails, or if something is changing.

@@ -590,6 +590,15 @@ impl Inode {
         self.flags.set(InodeFlags::COUNTED, is_counted);
     }
 
+    /// Whether it has a name, and all that is known of it lies in its own records. That excludes data
+    /// sets, snapshots, and clones that are not filled yet.
+    pub fn is_ordinary(&self) -> bool {
+        self.nlink > 0
+            && self.data_set.is_none()
+            && self.origin().is_none()
+            && !self.is_in_snapshot()
+    }
+
     /// The layout that a directory passes on to new files, if one was set.
     pub fn layout_below(&self) -> Option<&Layout> {
         match &self.data {

@@ -68,8 +68,9 @@ pub use self::{
     limits::{CacheUse, ReserveRequest, Reserved, SetLimitsRequest, USES_MAX},
     names::{
         ChangedNames, CreateReply, CreateRequest, Hold, LinkRequest, MakeNodeRequest, MkdirRequest,
-        NAMES_MAX, NameRequest, NamesRequest, NewName, ReadDirEntry, ReadDirReply, ReadDirRequest,
-        RenameMode, RenameRequest, SymlinkRequest, UnlinkRequest,
+        NAMES_MAX, NameRequest, NamesRequest, NewName, ROOTS_MAX, ReadDirEntry, ReadDirReply,
+        ReadDirRequest, RenameMode, RenameRequest, SMALL_DIRECTORY_MAX, SymlinkRequest,
+        UnlinkRequest, WholeDirectory,
     },
     peers::{
         AdmitRequest, AskRequest, Changer, DoneRequest, Ending, Reader, RecallReply, RecallRequest,
@@ -353,4 +354,7 @@ methods! { Meta:
     /// Recalls delegations from a client of another server (protocol DG3). Returns for how many
     /// milliseconds that client has been silent. `None` if it has left that server.
     RecallUnits = 133, "meta.recall_units", RecallUnitsRequest => Option<u64>, by META;
+    /// Lists small directories and those below them, depth first, as far as one reply holds them
+    /// (protocol LE15).
+    ReadTree = 134, "meta.read_tree", Vec<InodeId> => Vec<WholeDirectory>, by CLIENTS;
 }

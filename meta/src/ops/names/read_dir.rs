@@ -113,7 +113,7 @@ impl Operation for ReadDir {
 }
 
 /// The keys that hold the attributes of some names.
-fn keys(named: &[(Vec<u8>, Dentry)]) -> Vec<Vec<u8>> {
+pub(super) fn keys(named: &[(Vec<u8>, Dentry)]) -> Vec<Vec<u8>> {
     let inodes = named.iter().map(|(_, dentry)| dentry);
     let directories = inodes
         .clone()
@@ -125,7 +125,7 @@ fn keys(named: &[(Vec<u8>, Dentry)]) -> Vec<Vec<u8>> {
         .collect()
 }
 
-async fn attributes(
+pub(super) async fn attributes(
     txn: &mut dyn Transaction,
     inode: InodeId,
     kind: FileKind,

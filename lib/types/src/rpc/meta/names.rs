@@ -246,6 +246,28 @@ pub struct ReadDirEntry {
     pub inode: Option<Inode>,
 }
 
+/// The most directories at which a request of `ReadTree` begins.
+pub const ROOTS_MAX: usize = 64;
+
+/// The most names of a directory that `ReadTree` lists.
+pub const SMALL_DIRECTORY_MAX: usize = 256;
+
+/// A small directory with all of its names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WholeDirectory {
+    /// Its attributes.
+    pub directory: Inode,
+    /// Its names in byte order, with their inodes.
+    pub entries: Vec<(Vec<u8>, Inode)>,
+}
+
+impl WholeDirectory {
+    /// The directory, and the inodes of its names.
+    pub fn inodes(&self) -> impl Iterator<Item = &Inode> {
+        std::iter::once(&self.directory).chain(self.entries.iter().map(|it| &it.1))
+    }
+}
+
 /// A page of a directory. The client adds `.` and `..`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadDirReply {
