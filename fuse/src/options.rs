@@ -465,6 +465,7 @@ mod tests {
                 threads: 3,
                 background_max: 7,
                 prefetch_mib: Some(0),
+                is_sync_on_close: true,
                 ..MountOptions::default()
             }
         );

@@ -83,6 +83,7 @@ async fn in_context<T>(work: impl AsyncFnOnce(&Context<'_>) -> T) -> T {
         node: NodeId(1),
         caller: &caller,
         now_ns: NOW_NS,
+        deferred_ns: None,
         fresh: FRESH,
         more_inodes: Vec::new(),
         seed: 0,

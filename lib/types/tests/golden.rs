@@ -2,6 +2,7 @@
 //! releases read.
 
 mod data_sets;
+mod delegations;
 mod limits;
 mod managers;
 mod publishing;

@@ -26,6 +26,7 @@ proptest! {
         let _heartbeat = decode_body::<mgmtd::Heartbeat>(&bytes);
         let _create = decode_body::<meta::CreateRequest>(&bytes);
         let _page = decode_body::<meta::ReadDirReply>(&bytes);
+        let _batch = decode_body::<meta::WriteBackRequest>(&bytes);
     }
 
     #[test]

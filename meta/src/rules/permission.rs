@@ -311,9 +311,10 @@ pub fn may_list_xattr(who: &Identity, name: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use types::{
-        acl::{Acl, ExtendedAcl, NamedRights},
+        acl::{Acl, Acls, ExtendedAcl, NamedRights},
         id::InodeId,
         inode::{InodeData, InodeFlags, Times, WrittenBy},
+        rare::Rare,
         user::Groups,
     };
 

@@ -82,6 +82,7 @@ messages! {
     manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview,
     manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportWaits,
     meta::SetConversion, meta::GetConversion, manager::CreateGroups, storage::ListShards, mover::Encode,
+    meta::WriteBack, meta::RefusedData, meta::RecallUnits,
     storage::GetDiskUse;
     Caller, Status, ReplyFields,
 }

@@ -434,7 +434,7 @@ mod tests {
         };
         // Made here while the server answered.
         names.changed_to(Name::new(DIRECTORY, b"new"), Some(InodeId(9)), since());
-        names.listed(DIRECTORY, all);
+        names.listed(DIRECTORY, all, || false);
         let found =
             [b"a".as_slice(), b"b", b"new", b"missing"].map(|name| names.find(DIRECTORY, name));
         let expected = [Some(6), Some(8), Some(9), None].map(|id| Some(id.map(InodeId)));
@@ -448,7 +448,7 @@ mod tests {
             names: vec![(b"a".to_vec(), InodeId(7)), (b"b".to_vec(), InodeId(8))],
             since: since(),
         };
-        names.listed(DIRECTORY, all);
+        names.listed(DIRECTORY, all, || false);
         let found = [b"a".as_slice(), b"b", b"new"].map(|name| names.find(DIRECTORY, name));
         assert_eq!(
             found,
