@@ -200,3 +200,6 @@ impl Delegations {
         Some(Unwritten::of_log(status, is_saved))
     }
 }
+
+#[cfg(test)]
+mod tests;
