@@ -22,7 +22,8 @@ use meta::{
         source::Source,
     },
     remote::{chunks::Chunks, cluster::Cluster as _},
-    store::short_lived,
+    service::inode_ids::is_known,
+    store::{server::id_block, short_lived},
 };
 use types::{
     id::{ClusterId, InodeId},
@@ -43,6 +44,7 @@ use types::{
 
 use crate::{
     check::{check, scan},
+    delegations::mount::{Mount, create_entry},
     support::{ROOT, World},
 };
 
@@ -356,4 +358,38 @@ async fn a_backup_is_not_restored_to_another_cluster() {
     let restored = restore_backup(&world, &backup, &data, &Progress::default()).await;
     assert!(matches!(restored, Err(BackupError::OtherChains { .. })));
     assert!(!data.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_ends_epochs_and_does_not_know_their_reserved_ids() {
+    let (world, dir) = world().await;
+    let (backup, data) = (dir.path().join("backup"), dir.path().join("data"));
+    let directory = world.mkdir(ROOT, "delegated").await;
+    let mut mount = Mount::new(&world, 1).await;
+    let [used, unused] = mount.begin(directory).await;
+    mount.commit(vec![create_entry(directory, used)]).await;
+    world.note_ids().await;
+    let known = async |world: &World| {
+        let mut txn = world.kv.begin();
+        let blocks = id_block::load_of(&mut *txn, [used]).await.unwrap();
+        [used, unused].map(|id| is_known(&blocks, id))
+    };
+    assert_eq!(known(&world).await, [true, true]);
+    back_up(&world, &backup).await.unwrap();
+    let restored = restore_backup(&world, &backup, &data, &Progress::default()).await;
+    restored.unwrap();
+
+    let kv = opened(&data);
+    let old = world.with_store(kv.clone()).await;
+    old.keep_one_server();
+    old.namespace().leases.end_recalls();
+    // The mount may have used the id after the backup, so its chunks must not count as orphans.
+    assert_eq!(known(&old).await, [true, false]);
+    assert!(scan(&*old.kv, b"DLGN").await.is_empty());
+    mount.world = &old;
+    let reply = mount.send(vec![create_entry(directory, unused)]).await;
+    assert!(reply.ended.is_some() && reply.committed == 0);
+    assert_eq!(old.names(directory).await, [used.0.to_string()]);
+    check(&*old.kv).await;
+    kv.close().await.unwrap();
 }

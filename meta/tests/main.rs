@@ -12,6 +12,7 @@ mod commuting;
 mod concurrency;
 mod conflicts;
 mod data_sets;
+mod delegations;
 mod extensions;
 mod filesets;
 mod flags;

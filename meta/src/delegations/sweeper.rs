@@ -117,3 +117,6 @@ impl Worker for DelegationSweeper {
         "removes the delegations of ended epochs".to_owned()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -151,3 +151,51 @@ async fn sum_up(namespace: &Namespace, first: UsageRequest) -> Result<UsageReply
     reply.by_user = by_user.into_iter().collect();
     Ok(reply)
 }
+
+#[cfg(test)]
+mod tests {
+    use kv::mem::MemKv;
+    use types::{
+        id::{ChainTableId, ClientId},
+        layout::Layout,
+        lease::{NEIGHBOURS, Unit},
+        rare::Rare,
+        rpc::meta::ReservedIds,
+        version::ChainTableVersion,
+    };
+
+    use super::*;
+    use crate::store::delegation::{self, Holder, Holdings};
+
+    #[tokio::test]
+    async fn a_reserved_id_is_not_gone_but_a_skipped_one_is() {
+        let kv = MemKv::new();
+        let txn = &mut *kv.begin();
+        assert!(store::server::id_block::begin(txn, 0).await.unwrap());
+        let layout = Layout {
+            table: ChainTableId(1),
+            table_version: ChainTableVersion(1),
+            chunk_size: 1 << 20,
+            stripe_size: 1,
+            base: 0,
+            seed: 0,
+            rare: Rare::NONE,
+        };
+        let holder = Holder {
+            client: ClientId(1),
+            epoch: 1,
+        };
+        let mut holdings = Holdings::default();
+        holdings.add(holder, Unit::Group(1));
+        holdings.of(holder).reserved = Some(ReservedIds {
+            group: 1,
+            next: 1,
+            layouts: vec![layout],
+        });
+        delegation::store(txn, 1, &holdings);
+        for (id, is_reserved) in [(NEIGHBOURS, false), (NEIGHBOURS + 1, true)] {
+            assert_eq!(is_gone(txn, InodeId(id)).await, Ok(!is_reserved));
+            assert_eq!(is_layer_used(txn, InodeId(id)).await, Ok(is_reserved));
+        }
+    }
+}
