@@ -187,8 +187,8 @@ impl Delegations {
     }
 
     /// Lets programs make changes again, but not through handles below `first_handle`
-    /// (protocol DG21). Returns what was discarded. It is not lost yet while files have to be saved,
-    /// and then the fence stays.
+    /// (protocol DG21). Returns what was discarded. It is not lost yet while files have to be
+    /// saved, and then the fence stays.
     pub(crate) fn lift_fence(&self, first_handle: u64) -> Option<Unwritten> {
         let mut state = self.lock();
         let (status, is_saved) = (state.fence.as_ref()?.cause(), state.log.is_empty());

@@ -349,8 +349,9 @@ impl FileSystem {
         self.parts.may_defer_edits.store(false, Ordering::Relaxed);
     }
 
-    /// From now on, this client answers changes in directories that it has to itself from memory, and
-    /// commits them in batches (protocol DG1). It has to [follow its leases](Self::follow_leases).
+    /// From now on, this client answers changes in directories that it has to itself from memory,
+    /// and commits them in batches (protocol DG1). It has to [follow its
+    /// leases](Self::follow_leases).
     ///
     /// **If its host dies, the last of these changes are lost, unless a `sync` has covered them.**
     pub fn defer_changes(&self) {

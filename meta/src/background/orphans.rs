@@ -2,9 +2,9 @@
 //! hangs for longer than its sessions last, and then writes to a file that was removed meanwhile.
 //!
 //! Removing chunks of a live file would lose data. A chunk is written after its inode was stored,
-//! or while its id is reserved (protocol DG13). So any other chunk without an inode belongs to a removed file, or this store has lost the inode because
-//! it is new or an old copy. The store knows which inode ids it has had (`inode_ids`); only chunks
-//! of those are removed.
+//! or while its id is reserved (protocol DG13). So any other chunk without an inode belongs to a
+//! removed file, or this store has lost the inode because it is new or an old copy. The store knows
+//! which inode ids it has had (`inode_ids`); only chunks of those are removed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -29,8 +29,8 @@ pub(super) struct Rewriter {
     lost_layers: BTreeSet<InodeId>,
     /// The references that files do not need any more. Their keys follow those of the inodes.
     cut_off: BTreeSet<(InodeId, ReferenceHolder)>,
-    /// For the key of a block of ids, the position of its first reserved id. These keys follow those
-    /// of the delegations.
+    /// For the key of a block of ids, the position of its first reserved id. These keys follow
+    /// those of the delegations.
     reserved: BTreeMap<Vec<u8>, u64>,
     paths: Paths,
     lacking: Vec<(Loss, Vec<u8>)>,

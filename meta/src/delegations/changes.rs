@@ -153,14 +153,17 @@ async fn create(
         return Err(NOT_DEFERRABLE);
     }
     for step in &new.steps {
-        match step {
+        let mut step = step.clone();
+        let (FileStep::Written { at_ns, .. } | FileStep::Edit(Edit { at_ns, .. })) = &mut step;
+        *at_ns = limited(ctx, *at_ns, file.times.ctime_ns);
+        match &step {
             FileStep::Written { length, .. } if *length > length_max => return Err(NOT_DEFERRABLE),
             FileStep::Written { .. } => {}
             FileStep::Edit(edit) => prepare_edit(txn, who, &file, edit).await?,
         }
         step.apply(ctx.caller.client, &mut file);
     }
-    limit_ctime(ctx, &mut file, 0);
+
     if new.is_refused {
         store::lacking::set(txn, &mut file, &new.name);
     }
@@ -217,18 +220,19 @@ async fn edit_inode(
     };
     ledger.check(txn, Unit::of(&inode)).await?;
     prepare_edit(txn, ctx.identity(), &inode, edit).await?;
-    let before_ns = inode.times.ctime_ns;
-    edit.apply(&mut inode);
-    limit_ctime(ctx, &mut inode, before_ns);
+    let at_ns = limited(ctx, edit.at_ns, inode.times.ctime_ns);
+    Edit {
+        at_ns,
+        ..edit.clone()
+    }
+    .apply(&mut inode);
     store::inode::store(txn, &inode);
     Ok(())
 }
 
-/// A mount with a wrong clock must not move the change time far into the future.
-fn limit_ctime(ctx: &Context<'_>, inode: &mut Inode, before_ns: u64) {
-    let latest_ns = ctx
-        .now_ns
-        .saturating_add(CLOCKS_DIFFER_NS)
-        .max(before_ns.saturating_add(1));
-    inode.times.ctime_ns = inode.times.ctime_ns.min(latest_ns);
+/// The time of a change that follows one at `before_ns`. A mount with a wrong clock must not move
+/// it far into the future.
+fn limited(ctx: &Context<'_>, at_ns: u64, before_ns: u64) -> u64 {
+    let latest_ns = ctx.now_ns.saturating_add(CLOCKS_DIFFER_NS);
+    at_ns.min(latest_ns.max(before_ns.saturating_add(1)))
 }

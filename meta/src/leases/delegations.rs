@@ -98,7 +98,8 @@ impl LeaseServer {
         self.recalls.returned.notify_waiters();
     }
 
-    /// For operators: the mounts for which requests have waited longer than an epoch takes to expire.
+    /// For operators: the mounts for which requests have waited longer than an epoch takes to
+    /// expire.
     pub(crate) fn unanswered_recalls(&self) -> BTreeSet<String> {
         let (open, now) = (self.recalls.open.lock(), self.env.now());
         let waiting = open

@@ -85,11 +85,14 @@ impl Namespace {
         };
         self.served
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        // Each run ends before the entry that has failed in the previous one.
+        let mut failed = None;
         while let Err(error) = self
             .execute_as(caller, Some(author), deadline, &WithoutNeeds(&batch))
             .await
         {
-            if error.as_kv_error().is_some() || self.env.now() >= deadline {
+            let last = batch.failed.lock().as_ref().map(|it| it.0);
+            if std::mem::replace(&mut failed, last) == last || self.env.now() >= deadline {
                 return Err(error);
             }
             tracing::warn!(client = %caller.client, %error, "a change in the log of a mount has failed");

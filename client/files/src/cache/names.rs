@@ -61,8 +61,8 @@ struct Table {
 #[derive(Debug, Default)]
 struct Directory {
     names: HashMap<Box<[u8]>, Known>,
-    /// Set if all names in it are known since then: it was made here, or listed. Each later change of
-    /// this client leaves an entry in `names`.
+    /// Set if all names in it are known since then: it was made here, or listed. Each later change
+    /// of this client leaves an entry in `names`.
     complete_since: Option<Since>,
     /// How many lookups in it needed a server.
     lookups: u32,
@@ -300,8 +300,8 @@ impl NameCache {
             .is_some_and(|it| it.complete_since.is_some())
     }
 
-    /// What the known names of a directory have led to, in the order of the names. Empty for a large
-    /// directory.
+    /// What the known names of a directory have led to, in the order of the names. Empty for a
+    /// large directory.
     pub(crate) fn inodes_in(&self, directory: InodeId) -> Vec<InodeId> {
         let names = self.names.lock();
         let known = names

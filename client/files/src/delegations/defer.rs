@@ -112,7 +112,7 @@ pub(crate) struct Deferring {
 }
 
 /// One attempt to defer a change, under the lock of the log.
-pub(super) struct Turn<'a> {
+pub(super) struct Attempt<'a> {
     pub(super) ctx: &'a Context,
     pub(super) writes: &'a Writes,
     pub(super) state: Locked<'a>,
@@ -129,7 +129,7 @@ impl Deferring {
     }
 
     /// `None` if the mount defers nothing now.
-    pub(super) fn turn(&self) -> Option<Turn<'_>> {
+    pub(super) fn attempt(&self) -> Option<Attempt<'_>> {
         let ctx = &*self.ctx;
         let mut state = ctx
             .delegations
@@ -137,7 +137,7 @@ impl Deferring {
             .then(|| ctx.delegations.lock())?;
         let (term, now) = (ctx.leases().unbroken_term(), ctx.env().now());
         let term = state.may_defer(term, now).then_some(term)??;
-        Some(Turn {
+        Some(Attempt {
             ctx,
             writes: &self.writes,
             state,
@@ -171,7 +171,7 @@ impl Deferring {
             };
         }
         for round in 0..WAITS_MAX {
-            let tried = self.turn().map_or(Err(Declined::Ordinary), |it| {
+            let tried = self.attempt().map_or(Err(Declined::Ordinary), |it| {
                 it.change(identity, request, round == 0)
             });
             match tried {
@@ -230,7 +230,7 @@ pub(super) struct User<'a> {
     pub(super) acting: &'a Identity,
 }
 
-impl Turn<'_> {
+impl Attempt<'_> {
     fn change(mut self, identity: &Identity, request: Request<'_>, is_first: bool) -> Tried<Made> {
         let granted = self
             .ctx
@@ -343,8 +343,17 @@ impl Turn<'_> {
         let units = inodes.iter().map(|it| (Unit::of(it), it.id));
         let lacking = Vec::from_iter(units.clone().filter(|it| !state.units.holds(it.0)));
         require(lacking.iter().all(|it| state.units.may_ask(it.0, now)))?;
+        let beside = lacking
+            .iter()
+            .filter(|it| state.units.asked(it.0).is_none());
+        let beside = beside.flat_map(|it| state.units.resting_beside(it.1, now));
+        let beside = beside.map(|id| (Unit::Directory(id), id));
+        let beside = Vec::from_iter(
+            beside.filter(|it| !state.units.holds(it.0) && state.units.may_ask(it.0, now)),
+        );
         let asked = lacking
             .into_iter()
+            .chain(beside)
             .map(|(unit, id)| state.ask(unit, id, self.term, now));
         if let Some(number) = asked.max() {
             return Err(Declined::Until(number));
@@ -674,8 +683,9 @@ impl Turn<'_> {
         Ok(self.append(deferred, None, vec![parent], None))
     }
 
-    /// Like `hold`, for the change of an inode in a directory. If that has to wait for a grant anyway,
-    /// it also asks for what a program that walks through the tree needs next (protocol DG5).
+    /// Like `hold`, for the change of an inode in a directory. If that has to wait for a grant
+    /// anyway, it also asks for what a program that walks through the tree needs next (protocol
+    /// DG5).
     fn hold_in_walk(&mut self, inodes: &[&Inode], position: (InodeId, InodeId)) -> Tried<()> {
         let last = self.state.log.last();
         let held = self.hold(inodes);

@@ -1,8 +1,8 @@
 //! The ids that the mount has reserved for new inodes (protocol DG13). Pure.
 //!
 //! A run of ids has one layout, so that small files share requests to one chain. Large files should
-//! not, and a new file does not say which it will be. So a file continues a run only in the place of
-//! one that has turned out to be small.
+//! not, and a new file does not say which it will be. So a file continues a run only in the place
+//! of one that has turned out to be small.
 
 use std::collections::VecDeque;
 

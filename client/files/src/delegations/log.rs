@@ -20,6 +20,8 @@ use types::{
 /// Entries are taken this long after the oldest one, or this long after the newest one.
 const AGE: Duration = Duration::from_millis(20);
 const QUIET: Duration = Duration::from_millis(2);
+/// Unless something waits, entries are taken at most this often, because each batch is a commit.
+const SPACING: Duration = Duration::from_millis(8);
 /// The create of an open file is held back for this long, or for this long if a call waits.
 const HELD: Duration = Duration::from_millis(100);
 const HELD_IF_AWAITED: Duration = Duration::from_millis(5);
@@ -130,6 +132,7 @@ pub(super) struct Log {
     entries: VecDeque<Entry>,
     /// The number of the last entry that the sender has taken.
     taken: u64,
+    taken_at: Option<Instant>,
     /// The number of the last entry that `new_entries` has returned.
     recorded: u64,
     /// The number of the last change.
@@ -152,6 +155,7 @@ impl Log {
             committed,
             entries: VecDeque::new(),
             taken: committed,
+            taken_at: None,
             recorded: committed,
             last_change: 0,
             awaited: None,
@@ -324,7 +328,9 @@ impl Log {
         let usual = if is_urgent {
             next.appended
         } else {
-            (next.appended + AGE).min(newest.appended + QUIET)
+            let quiet = newest.appended + QUIET;
+            let spaced = self.taken_at.map_or(quiet, |it| quiet.max(it + SPACING));
+            spaced.min(next.appended + AGE)
         };
         Some(self.held_until(next).unwrap_or(usual))
     }
@@ -343,6 +349,7 @@ impl Log {
             .range_mut(first..first + count)
             .for_each(|it| it.stage = Stage::Storing);
         self.taken += count as u64;
+        self.taken_at = Some(now);
         self.awaited.take_if(|(last, _)| *last <= self.taken);
         let taken = self.entries.range(first..first + count);
         taken.filter(|it| it.bytes() > 0 && !it.is_stored).collect()

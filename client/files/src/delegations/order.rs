@@ -86,7 +86,7 @@ ordered! {
     AwaitLock(it) => Order::Read(it.inode);
     Open(it) => it.session.map_or(Order::Read(it.inode), |_| Order::Change(it.inode));
     Run(it) => Order::Session(it.inode);
-    Close(it) => Order::Session(it.inode);
+    Close(it) => if it.edits.is_empty() { Order::Session(it.inode) } else { Order::Report(it.inode) };
     SetUnfinished(it) => Order::Session(it.inode);
     RefusedData(it) => Order::Session(it.inode);
     Thaw(it) => Order::Session(it.inode);

@@ -15,7 +15,7 @@ use types::{
 };
 
 use super::{
-    defer::{Declined, Deferring, Tried, Turn, User, require},
+    defer::{Attempt, Declined, Deferring, Tried, User, require},
     log::Data,
     records,
 };
@@ -27,10 +27,10 @@ use crate::{
 impl Deferring {
     /// Does the work of close(2) for a private file. Returns false if the caller has to store it.
     pub(crate) fn flush(&self, file: &OpenFile) -> bool {
-        self.turn_for(file).is_some_and(|mut turn| {
-            let is_flushed = turn.absorb(file).is_ok();
+        self.attempt_for(file).is_some_and(|mut attempt| {
+            let is_flushed = attempt.absorb(file).is_ok();
             if is_flushed {
-                turn.state.ids.note_small();
+                attempt.state.ids.note_small();
             }
             is_flushed
         })
@@ -40,14 +40,15 @@ impl Deferring {
     /// caller has to end it.
     pub(crate) fn release(&self, handle: &FileHandle) -> bool {
         let file = &handle.file;
-        let (Some(mut turn), Ok(mut open)) = (self.turn_for(file), handle.session.try_write())
+        let (Some(mut attempt), Ok(mut open)) =
+            (self.attempt_for(file), handle.session.try_write())
         else {
             return false;
         };
-        let Some(session) = open.filter(|_| turn.absorb(file).is_ok()) else {
+        let Some(session) = open.filter(|_| attempt.absorb(file).is_ok()) else {
             return false;
         };
-        let entry = turn
+        let entry = attempt
             .state
             .log
             .private(file.inode)
@@ -58,8 +59,8 @@ impl Deferring {
         }
         let (parent, spare) = (new.parent, new.reserved.saturating_sub(file.length()));
         records::note_flags(entry);
-        turn.state.log.let_go(file.inode);
-        turn.state.units.change_credit(parent, |it| {
+        attempt.state.log.let_go(file.inode);
+        attempt.state.units.change_credit(parent, |it| {
             it.plus(Amount {
                 bytes: spare,
                 files: 0,
@@ -75,17 +76,17 @@ impl Deferring {
     pub(crate) fn stays_private(&self, file: &OpenFile, length: u64) -> bool {
         length <= PRIVATE_BYTES_MAX
             && self
-                .turn_for(file)
+                .attempt_for(file)
                 .is_some_and(|mut it| it.state.log.private(file.inode).is_some())
     }
 
-    fn turn_for(&self, file: &OpenFile) -> Option<Turn<'_>> {
+    fn attempt_for(&self, file: &OpenFile) -> Option<Attempt<'_>> {
         // Most files that are closed are not new.
-        (!self.ctx.delegations.is_idle() && file.data_set.is_none()).then(|| self.turn())?
+        (!self.ctx.delegations.is_idle() && file.data_set.is_none()).then(|| self.attempt())?
     }
 }
 
-impl Turn<'_> {
+impl Attempt<'_> {
     /// Checks that another step may become part of a create. It must not pass a later entry of its
     /// file.
     fn check_open_ended(&mut self, inode: InodeId) -> Tried<()> {

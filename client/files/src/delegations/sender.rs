@@ -261,6 +261,10 @@ impl Sender {
             drop((state, committed));
             is_fenced
         };
+        if !reply.reserved.is_empty() {
+            // The groups have to be returned if they stay idle.
+            delegations.may_take.notify_one();
+        }
         delegations.progress.notify_waiters();
         if is_fenced {
             Box::pin(recovery::save_all(ctx)).await;
@@ -269,7 +273,8 @@ impl Sender {
     }
 }
 
-/// Stores the data of a new file for its user, after the updates that the previous process has begun.
+/// Stores the data of a new file for its user, after the updates that the previous process has
+/// begun.
 pub(super) async fn write(
     ctx: Arc<Context>,
     data: Arc<Data>,

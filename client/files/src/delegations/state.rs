@@ -201,6 +201,7 @@ impl State {
         if self.next_look <= now {
             self.next_look = now + RECENT / 4;
             for unit in self.units.idle(now) {
+                self.units.note_resting(unit, now);
                 self.give_back(unit, now);
             }
         }

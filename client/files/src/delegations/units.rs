@@ -17,6 +17,8 @@ pub(super) const RECENT: Duration = Duration::from_secs(1);
 pub(super) const AVOIDED: Duration = Duration::from_secs(60);
 /// The most units that it avoids, and files whose removal must be durable.
 const REMEMBERED_MAX: usize = 65_536;
+/// With a directory that was idle, the mount asks for so many on each side of it.
+const RESTING_BESIDE: usize = 32;
 
 #[derive(Debug)]
 struct Held {
@@ -76,6 +78,8 @@ pub(super) struct Units {
     asked: BTreeMap<Unit, u64>,
     avoided: Recent<Unit>,
     durable: Recent<InodeId>,
+    /// The directories that were returned because they were idle.
+    resting: Recent<InodeId>,
     /// The times of the last changes.
     changes: VecDeque<Instant>,
     credits: BTreeMap<InodeId, Amount>,
@@ -171,6 +175,25 @@ impl Units {
     pub(super) fn idle(&self, now: Instant) -> Vec<Unit> {
         let idle = self.held.iter().filter(|(_, it)| it.used + RECENT <= now);
         idle.map(|(unit, _)| *unit).collect()
+    }
+
+    /// Notes that a unit is returned because it is idle.
+    pub(super) fn note_resting(&mut self, unit: Unit, now: Instant) {
+        if let Unit::Directory(id) = unit {
+            self.resting.add(id, now);
+        }
+    }
+
+    /// If this directory was idle a moment ago: the others of that kind that were made at about the
+    /// same time. Programs that copy a tree come back to its directories one after the other.
+    pub(super) fn resting_beside(&self, directory: InodeId, now: Instant) -> Vec<InodeId> {
+        let all = &self.resting.until;
+        if all.get(&directory).is_none_or(|until| *until <= now) {
+            return Vec::new();
+        }
+        let before = all.range(..directory).rev().take(RESTING_BESIDE);
+        let beside = before.chain(all.range(directory..).skip(1).take(RESTING_BESIDE));
+        beside.filter(|it| *it.1 > now).map(|it| *it.0).collect()
     }
 
     /// If there is no space for a few more units: those that have not changed for the longest time.

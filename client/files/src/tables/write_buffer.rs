@@ -452,8 +452,8 @@ impl WriteBuffer {
         }
     }
 
-    /// The length of a file with `length` bytes after the writes here, if none of them is being sent,
-    /// appends, leaves a hole or lies behind the first segment.
+    /// The length of a file with `length` bytes after the writes here, if none of them is being
+    /// sent, appends, leaves a hole or lies behind the first segment.
     pub(crate) fn dense_end(&self, length: u64) -> Option<u64> {
         let first = self.segments.get(&SegmentId::Segment(0));
         let segment = first.filter(|_| self.segments.len() == 1 && self.sending == 0)?;

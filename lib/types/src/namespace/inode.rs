@@ -590,8 +590,8 @@ impl Inode {
         self.flags.set(InodeFlags::COUNTED, is_counted);
     }
 
-    /// Whether it has a name, and all that is known of it lies in its own records. That excludes data
-    /// sets, snapshots, and clones that are not filled yet.
+    /// Whether it has a name, and all that is known of it lies in its own records. That excludes
+    /// data sets, snapshots, and clones that are not filled yet.
     pub fn is_ordinary(&self) -> bool {
         self.nlink > 0
             && self.data_set.is_none()

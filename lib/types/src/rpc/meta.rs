@@ -292,7 +292,8 @@ methods! { Meta:
     ShareLayers = 103, "meta.share_layers", ShareRequest => Option<Inode>, by CLIENTS;
     /// Like `GetCapability`, for a layer of a file (protocol LY10).
     GetLayerCapability = 104, "meta.get_layer_capability", LayerCapabilityRequest => Option<Capability>, by CLIENTS;
-    /// Whether a file, a snapshot or the trash has the layer with this id, or a mount has reserved it.
+    /// Whether a file, a snapshot or the trash has the layer with this id, or a mount has reserved
+    /// it.
     IsLayerUsed = 105, "meta.is_layer_used", InodeRequest => bool, by ADMINS;
     /// Which of up to 256 ids are those of files or layers that were removed for good (GW1).
     FindGone = 129, "meta.find_gone", Vec<InodeId> => Vec<InodeId>, by STORAGE;

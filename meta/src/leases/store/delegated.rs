@@ -154,7 +154,8 @@ impl LeasedTransaction {
         Ok(())
     }
 
-    /// Reads the delegations of the changed units for conflict, and revokes those that have expired.
+    /// Reads the delegations of the changed units for conflict, and revokes those that have
+    /// expired.
     async fn check_changed(&mut self) -> Result<(), MetaError> {
         let author = self.scope.author;
         let units = self.changes.units(author.map_or(InodeId(0), |it| it.made));
