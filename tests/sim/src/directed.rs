@@ -2,6 +2,7 @@
 //! healthy otherwise (protocol LE5, MS7 and MS9).
 
 pub mod coded;
+pub mod delegations;
 pub mod jobs;
 pub mod layers;
 pub mod moves;

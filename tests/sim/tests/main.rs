@@ -2,6 +2,7 @@
 //! `cargo run --release -p penstock-sim -- --seeds N`.
 
 mod coded;
+mod delegations;
 mod outages;
 mod partial;
 mod scaling;
