@@ -251,6 +251,22 @@ groups:
         annotations:
           summary: Programs wait for a server.
           remedy: Run `penstock status`.
+      - alert: PenstockMountFenced
+        expr: max without (instance) (penstock_cluster_check{check="mount-fenced"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A mount has discarded changes, and makes no further ones.
+          remedy: Run `penstock status`.
+      - alert: PenstockDataRefused
+        expr: max without (instance) (penstock_cluster_check{check="data-refused"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A mount holds data that the chains have not taken.
+          remedy: Run `penstock status`.
       - alert: PenstockNodeUnreachable
         expr: max without (instance) (penstock_cluster_check{check="node-unreachable"}) > 0
         for: 1m

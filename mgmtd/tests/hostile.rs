@@ -20,9 +20,9 @@ use types::{
             CreateChains, CreateChainsRequest, DiskReport, EndClientSession, ExtendClientSession,
             FinishUpgrade, ForceLastServing, GetManagers, GetOverview, GetSpace, Heartbeat,
             ListClientSessions, ListLosses, ListSettings, PlanRebalance, Probe, RemoveManager,
-            RemoveManagerRequest, RemoveTarget, ReportWaits, ResyncReport, RotateChain,
-            SendHeartbeat, SendReport, SetPreferred, StartJob, TakeVersion, TargetReport, Waits,
-            WatchRouting, WatchRoutingRequest,
+            RemoveManagerRequest, RemoveTarget, ReportWaits, ReportWriteBack, ResyncReport,
+            RotateChain, SendHeartbeat, SendReport, SetPreferred, StartJob, TakeVersion,
+            TargetReport, Waits, WatchRouting, WatchRoutingRequest, WriteBackReport,
         },
         operator::{
             AddTargetRequest, AppendTableRequest, ForceLastServingRequest, LossPolicy,
@@ -144,6 +144,15 @@ fn cases() -> Vec<Case> {
                 failed_paths: vec![(NodeId(1), 200)],
                 unreachable: vec![NodeId(11)],
                 stuck: Some("a read".to_owned()),
+            },
+        )),
+        Case::of::<ReportWriteBack>((
+            ClientId(77),
+            WriteBackReport {
+                fence: Some("a cause".to_owned()),
+                saved_in: vec!["a directory".to_owned()],
+                refused_count: 1,
+                refused: vec!["a file".to_owned()],
             },
         )),
         Case::of::<GetManagers>(()),

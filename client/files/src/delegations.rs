@@ -13,6 +13,7 @@
 //! | `refused` | goes on with data that the chains have not taken in time |
 //! | `recovery` | saves the files of an epoch that has failed |
 //! | `records` | what the next process finds |
+//! | `status` | reports a fence and refused data to the managers |
 //!
 //! Locks, taken in this order: the state here, the table of open files, a buffer, the cache.
 
@@ -26,6 +27,7 @@ mod recovery;
 mod refused;
 mod sender;
 mod state;
+mod status;
 mod units;
 
 use crate::ops::unwritten::Unwritten;
@@ -46,6 +48,7 @@ pub(crate) use self::{
     defer::{Deferring, Request},
     order::{Order, Ordered},
     sender::Sender,
+    status::StatusReports,
 };
 use self::{log::Entry, records::Records, state::State};
 

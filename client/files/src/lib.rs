@@ -239,6 +239,8 @@ impl FileSystem {
         let reporter = Reporter::new(Arc::downgrade(&self.parts));
         let shutdown = self.parts.workers.0.signal();
         let _reporter = Workers::default().start(self.env(), shutdown.clone(), reporter);
+        let status = delegations::StatusReports::new(&self.ctx);
+        let _status = Workers::default().start(self.env(), shutdown.clone(), status);
         let rights = UnusedRights::new(Arc::downgrade(&self.parts.locks));
         let _rights = Workers::default().start(self.env(), shutdown, rights);
     }

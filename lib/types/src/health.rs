@@ -161,6 +161,12 @@ kinds! {
     WorkFailing = "work-failing", Warning;
     /// A request of a client has failed and was repeated for 10 s, so a program probably hangs.
     RequestsStuck = "requests-stuck", Error;
+    /// A mount has discarded changes that programs have seen succeed. All its changes and writes
+    /// fail until the fence is lifted.
+    MountFenced = "mount-fenced", Error;
+    /// A mount holds data of new files that the chains have not taken. These files cannot be read
+    /// yet, and their data is lost if the mount ends.
+    DataRefused = "data-refused", Error;
     /// A server sends heartbeats, but the probes of others do not reach it, or its own reach none.
     NodeUnreachable = "node-unreachable", Warning;
     /// For 30 s, probes of a storage node have taken ten times as long as is typical and more than

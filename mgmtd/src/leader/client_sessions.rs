@@ -177,6 +177,18 @@ impl ClientSessions {
             .ok_or_else(|| Status::new(StatusCode::UnknownEntity, "the client has no session"))
     }
 
+    /// The host and the mount point of a client, if the caller owns its session.
+    pub(crate) fn name(
+        &self,
+        now: Instant,
+        client: ClientId,
+        owner: Option<&str>,
+    ) -> Result<String, Status> {
+        let description = self.describe(client, owner)?;
+        let entry = self.sessions.get(&client);
+        Ok(entry.map_or(description, |it| it.listed(now).name()))
+    }
+
     fn check_owner(&self, client: ClientId, owner: Option<&str>) -> Result<(), Status> {
         match self.sessions.get(&client) {
             // A request without a key arrives only in an open cluster, where a client can get or

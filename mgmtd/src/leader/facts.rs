@@ -24,7 +24,7 @@ use types::{
     release::{self, RELEASE},
     report::QuotaUse,
     routing::RoutingInfo,
-    rpc::mgmtd::{DiskSpace, SpaceReply, Waits},
+    rpc::mgmtd::{DiskSpace, SpaceReply, Waits, WriteBackReport},
     target::{PublicState, Target},
     version::{ChainVersion, RoutingVersion},
 };
@@ -128,6 +128,8 @@ pub(crate) struct Facts {
     pub(crate) filesets: Arc<[FilesetInfo]>,
     /// Clients, each with what it waits for.
     pub(crate) waits: Vec<(String, Waits)>,
+    /// The mounts that are fenced or have refused data, each with its name.
+    pub(crate) write_backs: Vec<(String, WriteBackReport)>,
     pub(crate) verdicts: Arc<Verdicts>,
     /// For how long some server has not reported the release of this manager, or the cluster has
     /// had a lower level.
@@ -333,6 +335,7 @@ impl Timers {
         facts.details = self.reports.details(&cluster.routing);
         facts.filesets = self.reports.filesets(now);
         facts.waits = self.reports.waits(now);
+        facts.write_backs = self.reports.write_backs(now);
         let is_upgrading =
             cluster.level < release::level() || facts.other_releases(cluster).next().is_some();
         facts.upgrading = self

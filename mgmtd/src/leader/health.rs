@@ -66,6 +66,7 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     judge.stale_replicas();
     judge.metadata_servers();
     judge.partial_failures();
+    judge.write_backs();
     judge.packet_loss();
     judge.nodes();
     judge.heartbeats();

@@ -12,7 +12,7 @@ use types::{
     node::{NodeKind, NodeStatus},
     report::{FILESETS_MAX, Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
     routing::RoutingInfo,
-    rpc::mgmtd::{Probe, Waits},
+    rpc::mgmtd::{Probe, Waits, WriteBackReport},
     setting::Effect,
     timeouts::{REPORT_INTERVAL, exceeds},
 };
@@ -46,6 +46,8 @@ pub(crate) struct Reports {
     filesets: Option<(Instant, Arc<[FilesetInfo]>)>,
     /// The description of each client, and what it waits for.
     clients: BTreeMap<ClientId, (Instant, String, Waits)>,
+    /// The mounts that are fenced or have refused data, each with its name.
+    write_backs: BTreeMap<ClientId, (Instant, String, WriteBackReport)>,
 }
 
 /// Makes a text of another machine fit for a terminal.
@@ -215,6 +217,36 @@ impl Reports {
             cut(&mut waits.failed_paths, Probe::COUNT_MAX);
             self.clients.insert(client, (now, description, waits));
         }
+    }
+
+    /// Takes the fence and the refused data of a mount.
+    pub(crate) fn take_write_back(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        mut name: String,
+        mut report: WriteBackReport,
+    ) {
+        self.write_backs.remove(&client);
+        if report != WriteBackReport::default() && self.write_backs.len() < CLIENTS_MAX {
+            cut(&mut report.saved_in, WriteBackReport::NAMED_MAX);
+            cut(&mut report.refused, WriteBackReport::NAMED_MAX);
+            let paths = report.saved_in.iter_mut().chain(&mut report.refused);
+            paths
+                .chain(&mut report.fence)
+                .chain([&mut name])
+                .for_each(clean);
+            self.write_backs.insert(client, (now, name, report));
+        }
+    }
+
+    /// The mounts that are fenced or have refused data, each with its name.
+    pub(crate) fn write_backs(&mut self, now: Instant) -> Vec<(String, WriteBackReport)> {
+        self.write_backs.retain(|_, (at, ..)| now < *at + EXPIRY);
+        self.write_backs
+            .values()
+            .map(|(_, name, report)| (name.clone(), report.clone()))
+            .collect()
     }
 
     /// The reports of the servers that are alive.

@@ -8,7 +8,7 @@ use types::{
     report::ServerReport,
     rpc::{
         Rpc,
-        mgmtd::{ChangeSetting, Waits},
+        mgmtd::{ChangeSetting, Waits, WriteBackReport},
     },
     setting::{Setting, SettingValues},
     status::{Status, StatusCode},
@@ -58,6 +58,25 @@ impl Manager {
         })?;
         let reports = &mut timers.lock().reports;
         reports.take_waits(self.env.now(), client, description?, waits);
+        Ok(())
+    }
+
+    /// Takes the fence and the refused data of a mount.
+    pub(crate) fn report_write_back(
+        &self,
+        client: ClientId,
+        owner: Option<&str>,
+        report: WriteBackReport,
+    ) -> Result<(), Status> {
+        let now = self.env.now();
+        let (timers, name) = self.lead(|memory, _, _| {
+            (
+                memory.timers.clone(),
+                memory.sessions.name(now, client, owner),
+            )
+        })?;
+        let reports = &mut timers.lock().reports;
+        reports.take_write_back(now, client, name?, report);
         Ok(())
     }
 

@@ -27,8 +27,8 @@ use types::{
             ListEvents, ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply,
             PlanRebalance, RaiseStoreCount, RecordNamespace, RecordStoredNamespace, RecoverAdmin,
             RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, ReportUsage, ReportWaits,
-            RotateChain, SendDetails, SendFilesets, SendHeartbeat, SendReport, SetAdmission,
-            SetEncryption, SetGrant, SetPreferred, StartJob, StartList, TakeVersion,
+            ReportWriteBack, RotateChain, SendDetails, SendFilesets, SendHeartbeat, SendReport,
+            SetAdmission, SetEncryption, SetGrant, SetPreferred, StartJob, StartList, TakeVersion,
             WatchPrincipals, WatchRouting,
         },
     },
@@ -204,6 +204,10 @@ fn report_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
         .on::<ReportWaits, _>(async |manager, (client, waits), incoming| {
             incoming.check_client(client)?;
             manager.report_waits(client, owner(&incoming), waits)
+        })
+        .on::<ReportWriteBack, _>(async |manager, (client, report), incoming| {
+            incoming.check_client(client)?;
+            manager.report_write_back(client, owner(&incoming), report)
         })
         .on::<ListSettings, _>(async |manager, (), _| manager.list_settings())
         .on::<GetLevel, _>(async |manager, (), _| manager.lead(|_, cluster, _| cluster.level))

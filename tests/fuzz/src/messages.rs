@@ -81,6 +81,7 @@ messages! {
     manager::AddManager, manager::RemoveManager, manager::TakeVersion,
     manager::StartJob, manager::ChangeJobs, manager::PlanRebalance, manager::GetOverview,
     manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportWaits,
+    manager::ReportWriteBack,
     meta::SetConversion, meta::GetConversion, manager::CreateGroups, storage::ListShards, mover::Encode,
     meta::WriteBack, meta::RefusedData, meta::RecallUnits,
     storage::GetDiskUse;

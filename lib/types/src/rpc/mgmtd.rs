@@ -177,6 +177,8 @@ methods! { Mgmtd:
     RaiseStoreCount = 61, "mgmtd.raise_store_count", StoreCount => u64, by META;
     /// The level of the cluster (protocol OP21).
     GetLevel = 62, "mgmtd.get_level", () => u16, by LEVEL_READERS;
+    /// Says that a mount is fenced or has refused data, or that this has ended.
+    ReportWriteBack = 63, "mgmtd.report_write_back", (ClientId, WriteBackReport) => (), by CLIENTS;
 }
 
 /// The methods that a follower passes on: those that mounts, metadata servers and movers need.
@@ -187,6 +189,7 @@ pub const PASSED_ON: &[u16] = &[
     EndClientSession::METHOD,
     ListClientSessions::METHOD,
     ReportWaits::METHOD,
+    ReportWriteBack::METHOD,
     ReportUsage::METHOD,
     GetSpace::METHOD,
     TakeVersion::METHOD,
@@ -300,6 +303,24 @@ pub struct Waits {
     pub failed_paths: Vec<(NodeId, u8)>,
     /// Its oldest request, if that has failed again and again for a long time.
     pub stuck: Option<String>,
+}
+
+/// What has failed in the write-back log of a mount (protocol DG15, DG21), in texts for people.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteBackReport {
+    /// Why the mount has discarded changes, if it is fenced.
+    pub fence: Option<String>,
+    /// The first of its recovery directories.
+    pub saved_in: Vec<String>,
+    /// The number of files whose refused data it holds.
+    pub refused_count: u64,
+    /// The first of these files.
+    pub refused: Vec<String>,
+}
+
+impl WriteBackReport {
+    /// The most entries of each list. The log of the mount names all of them.
+    pub const NAMED_MAX: usize = 8;
 }
 
 /// The space of one disk.

@@ -448,3 +448,16 @@ fn a_storage_node_names_its_map() {
         "01020304050106",
     );
 }
+
+#[test]
+fn a_mount_reports_its_fence_and_its_refused_data() {
+    on_the_wire(
+        &mgmtd::WriteBackReport {
+            fence: Some("a".to_owned()),
+            saved_in: vec!["b".to_owned()],
+            refused_count: 3,
+            refused: vec!["c".to_owned()],
+        },
+        "01016101016203010163",
+    );
+}

@@ -1,4 +1,5 @@
-//! The checks for parts that work only halfway, and for clients that wait (protocol GR7).
+//! The checks for parts that work only halfway, and for clients that wait (protocol GR7) or cannot
+//! store their changes (protocol DG15, DG21).
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -10,6 +11,9 @@ use crate::leader::lease::{Evidence, Part, Verdict};
 
 const NETWORK: &str =
     "check the firewall, the MTU and the port of the switch: penstock admin net check --help";
+
+const FENCED: &str = "end the jobs that write through it, and run on its host: penstock mount --replace DIR. Under Kubernetes, delete the pods of its node that can write a volume. See \"A fenced mount\" in docs/operate/mounts.md";
+const REFUSED: &str = "keep the mount running, and free space, raise the quota or repair the chain; its log has the cause. Removing such a file gives its data up";
 
 /// What the manager does about a storage node or a disk.
 fn measure(verdict: &Verdict) -> String {
@@ -119,6 +123,38 @@ impl Judge<'_> {
                 text,
                 "see \"A job hangs\" in docs/operate/troubleshooting.md; if others wait for the files of a client: penstock admin client evict --help",
             );
+        }
+    }
+
+    /// Names the mounts that are fenced or have refused data. No remedy contains a text of a
+    /// client, because operators paste remedies into a shell.
+    pub(super) fn write_backs(&mut self) {
+        let facts = self.facts;
+        for (mount, report) in &facts.write_backs {
+            if let Some(cause) = &report.fence {
+                let mut text = format!(
+                    "the mount `{mount}` has discarded changes ({cause}), and makes no further ones"
+                );
+                if !report.saved_in.is_empty() {
+                    text += "; their files are saved in ";
+                    text += &report.saved_in.join(", ");
+                }
+                self.add(Kind::MountFenced, format!("mount {mount}"), text, FENCED);
+            }
+            if report.refused_count > 0 {
+                let more = match report
+                    .refused_count
+                    .saturating_sub(report.refused.len() as u64)
+                {
+                    0 => String::new(),
+                    count => format!(" and {count} more"),
+                };
+                let text = format!(
+                    "only the mount `{mount}` has the data of these files, because the chains have not taken it: {}{more}",
+                    report.refused.join(", ")
+                );
+                self.add(Kind::DataRefused, format!("mount {mount}"), text, REFUSED);
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use types::{
     job::{Goal, JobChange},
     release::{self, RELEASE},
     report::{Measurements, ServerDetails, ServerReport},
-    rpc::mgmtd::Waits,
+    rpc::mgmtd::{Waits, WriteBackReport},
 };
 
 use super::*;
@@ -173,6 +173,34 @@ fn reports_of_servers_and_clients_become_checks() {
         model.facts.upgrading = Some(Duration::from_secs(days * 24 * 3600));
         assert!(text_of(&model, kind).contains("): 2, 3"));
     }
+}
+
+/// Checks protocol DG15 and DG21.
+#[tokio::test(start_paused = true)]
+async fn a_fence_and_refused_data_are_named_in_bounded_texts_until_they_end() {
+    let mut model = Model::new(3, 1, 0).with_chains(2, 3);
+    let mut reports = crate::leader::reports::Reports::default();
+    let (now, client) = (common::env::Env::seeded(1).now(), types::id::ClientId(7));
+    let report = WriteBackReport {
+        fence: Some("a\nconflict".to_owned()),
+        saved_in: vec!["penstock-recovery-1 in /jobs".to_owned()],
+        refused_count: 100,
+        refused: vec!["x".repeat(10_000); 100],
+    };
+    reports.take_write_back(now, client, "host7".to_owned(), report);
+    model.facts.write_backs = reports.write_backs(now);
+    let text = text_of(&model, Kind::MountFenced);
+    for words in ["`host7`", "(aconflict)", "recovery-1 in /jobs", "--replace"] {
+        assert!(text.contains(words), "{text}");
+    }
+    let text = text_of(&model, Kind::DataRefused);
+    assert!(
+        text.contains("x and 92 more") && text.len() < 5000,
+        "{text}"
+    );
+    reports.take_write_back(now, client, String::new(), WriteBackReport::default());
+    model.facts.write_backs = reports.write_backs(now);
+    assert_eq!(problems(&model), [""; 0]);
 }
 
 /// Checks protocol OP25.
