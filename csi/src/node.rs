@@ -157,6 +157,14 @@ impl Node {
         capability: Capability,
         target: PathBuf,
     ) -> Result<(), Status> {
+        // A new pod could not write, and would keep the fence from being lifted.
+        if let Some(fence) = self.holding.fence()
+            && matches!(source, Source::Volume(_))
+            && !capability.is_read_only()
+            && !bind::mounted_at(&target).is_ok_and(|it| it.is_some())
+        {
+            return Err(Status::unavailable(fence));
+        }
         let publishing = self.holding.begin_publishing()?;
         let directory = self.args.directory.clone();
         let exclusive = match &source {
@@ -266,7 +274,9 @@ impl node_server::Node for Node {
         }
         let stats = self
             .stats
-            .of(request.volume_path.into(), || self.holding.silence());
+            .of(request.volume_path.into(), self.holding.fence(), || {
+                self.holding.silence()
+            });
         stats.await.map(Response::new)
     }
 

@@ -321,6 +321,11 @@ impl Mount {
         let _gone = self.ended.clone().wait_for(Option::is_some).await.is_err();
     }
 
+    /// See `FileSystem::fence_cause`.
+    pub fn fence_cause(&self) -> Option<String> {
+        self.core.files.fence_cause()
+    }
+
     /// See `FileSystem::lift_fence`.
     pub fn lift_fence(&self) -> Option<Unwritten> {
         self.core.files.lift_fence()

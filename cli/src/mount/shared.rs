@@ -166,8 +166,8 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// While this holder leads: lets it mount anew for a new key, and logs if the mount is not at
-    /// its directory.
+    /// While this holder leads: lets it mount anew for a new key, looks for a fence, and logs if
+    /// the mount is not at its directory.
     async fn watch(&mut self, wishes: Wishes) -> Infallible {
         let mut drained = None;
         loop {
@@ -175,6 +175,9 @@ impl Standby<'_> {
             if !self.kept.is_served() {
                 drained = None;
                 continue;
+            }
+            if let Err(error) = self.watch_fence().await {
+                tracing::debug!(%error, "cannot look for a fence");
             }
             if key::is_outdated(&self.kept, self.cluster) {
                 match self.can_change_key(&mut drained).await {
@@ -190,6 +193,17 @@ impl Standby<'_> {
                 self.log(DETACHED);
             }
         }
+    }
+
+    /// Lifts a fence that no pod needs any more, and notes any other one for the driver, which is
+    /// in another network namespace and cannot ask the serving process.
+    async fn watch_fence(&self) -> anyhow::Result<()> {
+        let point = self.point.to_owned();
+        let cause = self
+            .env
+            .blocking(move || waiters::lift_unused_fence(&point))
+            .await?;
+        Ok(self.holders.note_fence(cause.as_deref())?)
     }
 
     async fn can_change_key(&mut self, drained: &mut Option<File>) -> anyhow::Result<bool> {

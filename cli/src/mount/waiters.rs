@@ -48,6 +48,10 @@ const FORCE: u8 = b'!';
 const OPTIONS: u8 = b'o';
 /// Lets a mount that has discarded changes make new ones.
 const LIFT_FENCE: u8 = b'f';
+/// In place of a question: the answer has a string with the cause of the fence, or is empty.
+const FENCE_CAUSE: u8 = b'c';
+/// How long a holder waits for an answer about the fence. It asks again soon.
+const FENCE_LIMIT: Duration = Duration::from_secs(2);
 /// The most files that an error message names.
 const SHOWN_MAX: usize = 20;
 
@@ -169,6 +173,7 @@ async fn talk(
                 (OPTIONS, _) => Some(json!(options)),
                 (_, None) => Some(json!([])),
                 (LIFT_FENCE, Some(mount)) => Some(json!(Vec::from_iter(mount.lift_fence()))),
+                (FENCE_CAUSE, Some(mount)) => Some(json!(Vec::from_iter(mount.fence_cause()))),
                 (FORCE, Some(mount)) => {
                     mount.force();
                     None
@@ -276,6 +281,27 @@ impl Waiter {
 pub(super) fn write_all(point: &Path) -> anyhow::Result<Vec<Unwritten>> {
     let mounted = mount_table::mounted_at(point)?.context("it is not mounted")?;
     Waiter::connect(&mounted)?.ask()
+}
+
+/// Lifts the fence of the mount at `point` if no other mount of it can write (protocol KU27).
+/// Returns the cause of a fence that stays. Blocks, but sends no request to the file system.
+pub(super) fn lift_unused_fence(point: &Path) -> anyhow::Result<Option<String>> {
+    let mounted = mount_table::mounted_at(point)?.context("it is not mounted")?;
+    let stream = net::UnixStream::connect_addr(&address(&mounted.device)?)?;
+    let mut waiter = Waiter::greet(stream, &mounted, FENCE_LIMIT)?;
+    waiter.0.get_mut().write_all(&[FENCE_CAUSE])?;
+    let Some(cause) = waiter.read::<Vec<String>>()?.pop() else {
+        return Ok(None);
+    };
+    // This table is newer than the fence, so it has each volume that may have lost changes.
+    let is_used = mount_table::all()?
+        .iter()
+        .any(|it| it.device == mounted.device && it.id != mounted.id && !it.is_read_only);
+    if is_used || waiter.lift_fence()?.is_some_and(|it| !it.is_lost) {
+        return Ok(Some(cause));
+    }
+    tracing::warn!("{cause}; it makes changes again, because no pod can write a volume any more");
+    Ok(None)
 }
 
 /// One line for each file, for an error message.

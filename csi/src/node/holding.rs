@@ -67,6 +67,14 @@ impl Holding {
         })
     }
 
+    /// The cause and the remedy, if the mount is fenced (protocol KU27).
+    pub(super) fn fence(&self) -> Option<String> {
+        let cause = self.holders.fence()?;
+        Some(format!(
+            "the mount of this node is fenced, so changes and writes fail; delete all pods of the node that can write a volume, and the fence is lifted. The cause: {cause}"
+        ))
+    }
+
     /// Keeps the mount from being replaced until the file is closed.
     pub(super) fn begin_publishing(&self) -> Result<File, Status> {
         let lock = self.holders.begin_publishing();

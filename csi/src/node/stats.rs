@@ -51,10 +51,11 @@ impl Stats {
         }
     }
 
-    /// `silence` explains why the mount does not answer.
+    /// `fence` describes the fence of the mount, and `silence` explains why it does not answer.
     pub(super) async fn of(
         &self,
         path: PathBuf,
+        fence: Option<String>,
         silence: impl FnOnce() -> Status,
     ) -> Result<NodeGetVolumeStatsResponse, Status> {
         let not_found =
@@ -69,7 +70,9 @@ impl Stats {
             .timeout(ANSWER_LIMIT, answer.wait_for(Option::is_some))
             .await;
         let message = match answer.ok().and_then(|answer| *answer.ok()?) {
-            Some(Ok(usage)) => return Ok(response(usage, None)),
+            // The volume for rings has no numbers, and no fence concerns it.
+            Some(Ok(usage)) if usage == Usage::default() => return Ok(response(usage, None)),
+            Some(Ok(usage)) => return Ok(response(usage, fence)),
             Some(Err(Errno::NOTCONN | Errno::CONNABORTED)) => {
                 "the mount of this node was lost; delete the pod, because a restart of its containers does not help".to_owned()
             }

@@ -24,7 +24,8 @@ storageClass:
 
 # The two pods on each node.
 mount:
-  # See `penstock mount -o help`. Keep `memory` at half of the request below.
+  # See `penstock mount -o help`. Keep `memory` at half of the request below. With `dirsync`, each change
+  # of names is durable when it returns.
   options: memory=1G
   # DATA LOSS: a version with a new format replaces a dead mount, although that may have unwritten data.
   discardUnwritten: false

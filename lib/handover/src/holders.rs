@@ -7,6 +7,7 @@
 //! *.socket     each holder listens at one
 //! serving      the holder that has this lock leads: only it runs a serving process
 //! publishing   locked while a directory of the mount is bound elsewhere, or exclusively while the mount is replaced
+//! fenced       exists while the mount is fenced, and contains the cause (protocol KU27)
 //! ```
 //!
 //! Only the leader connects to others. A holder that is connected to first sends its copy. A new
@@ -17,7 +18,7 @@
 use std::{
     ffi::{OsStr, OsString},
     fs::{self, File, OpenOptions, TryLockError},
-    io,
+    io::{self, Write as _},
     os::fd::{AsRawFd as _, OwnedFd},
     path::{Path, PathBuf},
     sync::Arc,
@@ -46,6 +47,7 @@ use crate::{
 
 const SERVING: &str = "serving";
 const PUBLISHING: &str = "publishing";
+const FENCED: &str = "fenced";
 const SUFFIX: &str = "socket";
 /// How long the leader waits for another holder. The mount may wait meanwhile.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
@@ -277,6 +279,29 @@ impl Holders {
     /// When the directory cannot be used.
     pub fn stop_publishing(&self) -> io::Result<Option<File>> {
         self.0.try_lock(PUBLISHING, File::try_lock)
+    }
+
+    /// Why the mount is fenced, if the leader has noted that it is.
+    pub fn fence(&self) -> Option<String> {
+        let cause = fs::read(self.0.path(FENCED)).ok()?;
+        Some(String::from_utf8_lossy(&cause).into_owned())
+    }
+
+    /// Sets the result of [`fence`](Self::fence) for all holders.
+    ///
+    /// # Errors
+    /// When the directory cannot be used.
+    pub fn note_fence(&self, cause: Option<&str>) -> io::Result<()> {
+        let path = self.0.path(FENCED);
+        match cause {
+            _ if self.fence().as_deref() == cause => Ok(()),
+            None => fs::remove_file(path),
+            Some(cause) => {
+                let mut options = OpenOptions::new();
+                private::open_file(&path, options.write(true).create(true).truncate(true))?
+                    .write_all(cause.as_bytes())
+            }
+        }
     }
 }
 

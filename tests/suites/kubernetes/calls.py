@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from plugin import EPHEMERAL, GIB, MIB, MULTI_NODE_READER_ONLY, SINGLE_NODE_SINGLE_WRITER, Refused, capability, refused
-from suite import PROGRAM, admin, fileset, run, seconds, until
+from suite import PROGRAM, PYTHON, admin, fileset, run, seconds, status, until
 from world import Node, World, fails_with
 
 INVALID = "INVALID_ARGUMENT"
@@ -386,6 +386,52 @@ def test_calls_end_in_time_while_no_server_answers(world):
     world.dev("kill", "meta-1", "--signal", "CONT")
     until("a normal condition", lambda: not node.csi.stats("outage", targets[0]).volume_condition.abnormal)
     assert not late.exists()
+
+
+def is_fenced_by_a_pause(world, node, target, job):
+    """Changes a directory while the mount is stopped. That fences it only if it has uncommitted changes there."""
+    code = f"import itertools, os; os.mkdir('{job}'); [os.mkdir(f'{job}/{{it}}') for it in itertools.count()]"
+    writer = subprocess.Popen([PYTHON, "-c", code], cwd=target, stderr=subprocess.PIPE, text=True)
+    until("the program", (target / job / "500").exists)
+    node.mount.signal_all(signal.SIGSTOP)
+    (world.top / "claims/fence" / job / "other").mkdir()
+    node.mount.signal_all(signal.SIGCONT)
+    try:
+        said = writer.communicate(timeout=8)[1]
+    except subprocess.TimeoutExpired:
+        writer.kill()
+        writer.communicate()
+        return False
+    assert os.strerror(errno.EIO) in said
+    return True
+
+
+def test_a_fence_is_reported_and_lasts_until_the_writers_have_left(world):
+    node = Node(world.key)
+    world.csi.create("fence")
+    target, reader = node.publish("fence"), node.publish("fence", readonly=True)
+
+    def condition():
+        return node.csi.stats("fence", reader).volume_condition
+
+    assert any(is_fenced_by_a_pause(world, node, target, f"job-{it}") for it in range(5))
+    until("the recovery directory", lambda: "penstock-recovery-" in condition().message, pause=0.1)
+    assert condition().abnormal and "delete all pods" in condition().message
+    until("the check", lambda: all(it in status("--json") for it in ["mount-fenced", "penstock-recovery-"]), pause=0.1)
+    refused("UNAVAILABLE", "fenced", node.publish, "fence")
+    node.csi.publish("fence", target)
+    # A new pod of the mount notes the fence again instead of lifting it.
+    old, node.mount = node.mount, node.start_mount()
+    node.until_ready()
+    old.stop()
+    note = node.directory / "holders/fenced"
+    note.unlink()
+    until("the note of the new pod", note.exists)
+    fails_with(errno.EIO, (target / "early").mkdir)
+    node.csi.unpublish("fence", target)
+    until("a normal condition", lambda: not condition().abnormal, pause=0.1)
+    (node.publish("fence") / "late").write_text("written")
+    until("the end of the check", lambda: "mount-fenced" not in status("--json"), pause=0.1)
 
 
 def test_sigterm_removes_the_socket_and_the_last_holder_unmounts(world):
