@@ -183,6 +183,7 @@ fn file_cases(subject: &Subject) -> Vec<Case> {
             parent: inode,
             names: vec![xattr().name; 2],
         }),
+        Case::of::<types::rpc::meta::ReadTree>(vec![inode; 2]),
         Case::of::<GetXattr>(xattr()),
         Case::of::<ListXattrs>(InodeRequest { inode }),
         Case::of::<RemoveXattr>(xattr()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use common::{env::Instant, sync::Mutex};
 use futures::future::BoxFuture;
-use kv::{AsKvError, ReadMode, Transaction};
+use kv::{ReadMode, Transaction};
 use net::Router;
 use types::rpc::Caller;
 use types::{

@@ -83,7 +83,7 @@ messages! {
     manager::SendReport, manager::ChangeSetting, manager::ListSettings, manager::ReportWaits,
     manager::ReportWriteBack,
     meta::SetConversion, meta::GetConversion, manager::CreateGroups, storage::ListShards, mover::Encode,
-    meta::WriteBack, meta::RefusedData, meta::RecallUnits,
+    meta::WriteBack, meta::RefusedData, meta::RecallUnits, meta::ReadTree,
     storage::GetDiskUse;
     Caller, Status, ReplyFields,
 }

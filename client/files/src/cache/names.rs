@@ -227,6 +227,14 @@ impl NameCache {
             *names = Table::default();
         }
         let known = names.directories.entry(directory).or_default();
+        let (is_exact, before) = (is_exact(), known.names.len());
+        if is_exact {
+            let fact = |name: &[u8]| Fact::Name(directory, name.to_vec());
+            known
+                .names
+                .retain(|name, (_, since)| !self.leases.is_outdated(&fact(name), *since));
+            names.count = names.count.saturating_sub(before - known.names.len());
+        }
         for ((name, inode), is_known) in all.names.into_iter().zip(is_known) {
             match known.names.entry(name.into()) {
                 // What a program has changed here may be newer than the listing.
@@ -238,7 +246,7 @@ impl NameCache {
                 }
             }
         }
-        known.complete_since = Some(if is_exact() {
+        known.complete_since = Some(if is_exact {
             since.with_own_changes()
         } else {
             since
@@ -257,38 +265,29 @@ impl NameCache {
         known
             .complete_since
             .filter(|it| self.leases.has_same_names(directory, *it))?;
-        let mut all = Vec::new();
-        for (name, (inode, since)) in BTreeMap::from_iter(
-            known
-                .names
-                .iter()
-                .filter(|it| it.1.0.is_some())
-                .take(count_max + 1),
-        ) {
-            all.push((name.to_vec(), (*inode)?));
-            self.is_valid(Name::new(directory, name), *since)
-                .then_some(())?;
+        if known
+            .names
+            .values()
+            .filter(|it| it.0.is_some())
+            .nth(count_max)
+            .is_some()
+        {
+            return None;
         }
-        // An outdated entry can stand for a name that this client has added. Listings leave out the
-        // name of the snapshots, unless it is an ordinary one.
-        let is_missing = |(name, (_, since)): (&Box<[u8]>, &Known)| {
-            self.is_valid(Name::new(directory, name), *since)
-        };
-        let is_exact = all.len() <= count_max
-            && all.iter().all(|it| it.0 != SNAPSHOTS)
-            && known
-                .names
-                .iter()
-                .filter(|it| it.1.0.is_none())
-                .all(is_missing);
-        is_exact.then_some(all)
-    }
-
-    fn is_valid(&self, Name { directory, name }: Name<'_>, since: Since) -> bool {
-        !self
-            .leases
-            .left(&Fact::Name(directory, name.to_vec()), since)
-            .is_zero()
+        let mut all = Vec::new();
+        for (name, (inode, since)) in BTreeMap::from_iter(&known.names) {
+            // An outdated entry can stand for a name that this client has added.
+            let is_outdated = self
+                .leases
+                .left(&Fact::Name(directory, name.to_vec()), *since)
+                .is_zero();
+            // Listings leave out the name of the snapshots, unless it is an ordinary one.
+            if is_outdated || inode.is_some() && **name == *SNAPSHOTS {
+                return None;
+            }
+            all.extend(inode.map(|it| (name.to_vec(), it)));
+        }
+        Some(all)
     }
 
     /// Whether all names of a directory were known at some time.
