@@ -26,7 +26,7 @@ fn operations_send_the_requests_that_the_table_lists() {
     let mount = cluster.local("counted");
     fs::create_dir_all(&mount).expect("a directory can be made");
     let mount_at = mount.display().to_string();
-    let mounted = cluster.mount_at(&mount_at, "");
+    let mounted = cluster.mount_at(&mount_at, "sync_on_close");
     mounted.expect_ok("mount");
     let log = fs::read_to_string(cluster.dir().join("logs/second-mount.log"));
     let log = log.expect("the mount has a log");

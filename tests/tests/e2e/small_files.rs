@@ -29,7 +29,7 @@ fn served(meta: &str, methods: &[&str]) -> f64 {
 }
 
 #[test]
-fn tar_waits_for_little_more_than_two_changes_for_each_file() {
+fn without_delegations_tar_waits_for_little_more_than_two_changes_for_each_file() {
     const FILES: u32 = 500;
     let cluster = Cluster::up(&["--storage", "1"]);
     let meta = cluster.service("meta-1").admin_address;
@@ -57,7 +57,8 @@ fn tar_waits_for_little_more_than_two_changes_for_each_file() {
     tar("cf", &source);
     // `dev up` has written a file too.
     let earlier = served(&meta, &["create"]);
-    tar("xf", &cluster.mount());
+    let waiting = SecondMount::with_options(&cluster, "waiting", "sync_on_close");
+    tar("xf", waiting.path());
     let changes = served(
         &meta,
         &[
@@ -79,7 +80,71 @@ fn tar_waits_for_little_more_than_two_changes_for_each_file() {
             && closes <= (f64::from(FILES) + earlier) / f64::from(FILES),
         "{changes}, {closes}"
     );
-    tar("df", SecondMount::new(&cluster).path());
+    tar("df", &cluster.mount());
+}
+
+/// See protocol LE15.
+#[test]
+fn a_walk_lists_many_directories_with_each_request_and_misses_no_change() {
+    let cluster = Cluster::up(&["--storage", "1"]);
+    let (meta, tree) = (
+        cluster.service("meta-1").admin_address,
+        cluster.mount().join("tree"),
+    );
+    for number in 0..1000 {
+        let directory = tree.join(format!("{}/{}", number / 100, number / 5));
+        fs::create_dir_all(&directory).expect("a directory can be made");
+        File::create_new(directory.join(number.to_string())).expect("a file can be made");
+    }
+    let reader = SecondMount::new(&cluster);
+    let walk = || {
+        let before = served(&meta, &["read_dir", "read_tree"]);
+        let files = count_files(&reader.path().join("tree"));
+        (files, served(&meta, &["read_dir", "read_tree"]) - before)
+    };
+    assert_eq!(count_files(&tree), 1000);
+    // The first walk recalls the delegations, and may begin before the mount has leases.
+    wait::until(
+        "a walk without requests",
+        Duration::from_secs(30),
+        || match walk() {
+            (1000, requests) if requests < 1.0 => Ok(()),
+            (files, requests) => {
+                assert_eq!(files, 1000);
+                Err(format!("{requests} requests"))
+            }
+        },
+    );
+    let fresh = SecondMount::named(&cluster, "fresh");
+    wait::until("the first lease", Duration::from_secs(30), || {
+        let before = served(&meta, &["lookup"]);
+        assert!(fresh.path().join("tree").is_dir() && !fresh.path().join("none").exists());
+        (served(&meta, &["lookup"]) <= before)
+            .then_some(())
+            .ok_or(String::new())
+    });
+    let before = served(&meta, &["read_dir", "read_tree"]);
+    assert_eq!(count_files(&fresh.path().join("tree")), 1000);
+    let requests = served(&meta, &["read_dir", "read_tree"]) - before;
+    assert!(requests < 40.0, "{requests} requests for 211 directories");
+    for round in 0..20 {
+        let directory = tree.join(format!("{}/{}", round / 2, round * 10));
+        File::create_new(directory.join("new")).expect("a file can be made");
+        assert_eq!(walk().0, 1001);
+        fs::remove_file(directory.join("new")).expect("the file can be removed");
+        assert_eq!(walk().0, 1000);
+    }
+}
+
+fn count_files(directory: &Path) -> usize {
+    let entries = fs::read_dir(directory).expect("the directory can be listed");
+    let count = |entry: fs::DirEntry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => count_files(&entry.path()),
+        _ => 1,
+    };
+    entries
+        .map(|it| count(it.expect("the entry can be read")))
+        .sum()
 }
 
 /// Each create appends to the log of the namespace, whose last block is in memory (protocol E11).
