@@ -6,8 +6,9 @@
 //! ```text
 //! *.socket     each holder listens at one
 //! serving      the holder that has this lock leads: only it runs a serving process
-//! publishing   locked while a directory of the mount is bound elsewhere, or exclusively while the mount is replaced
-//! fenced       exists while the mount is fenced, and contains the cause (protocol KU27)
+//! publishing   locked while a directory of the mount is bound elsewhere, or exclusively while the
+//! mount is replaced fenced       exists while the mount is fenced, and contains the cause
+//! (protocol KU27)
 //! ```
 //!
 //! Only the leader connects to others. A holder that is connected to first sends its copy. A new

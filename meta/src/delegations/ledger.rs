@@ -126,26 +126,29 @@ impl Ledger {
         Ok(true)
     }
 
-    /// Ends a delegation of the epoch. Returns the unused ids that were reserved with it.
+    /// Ends a delegation of the epoch. Returns the unused ids that were reserved with it, also if
+    /// it was revoked.
     pub(super) async fn remove(
         &mut self,
         txn: &mut dyn Transaction,
         unit: Unit,
     ) -> Result<Option<ReservedIds>, MetaError> {
-        if !self.holds(txn, unit).await? {
-            return Ok(None);
-        }
-        match unit {
-            Unit::Directory(id) => {
+        let (own, group) = (self.holder, unit.group());
+        if self.holds(txn, unit).await? {
+            if let Unit::Directory(id) = unit {
                 let directory = store::inode::load_unsaved(txn, id, ReadMode::Snapshot).await?;
                 for fileset in directory.iter().flat_map(Inode::filesets) {
                     work::clear(txn, *fileset, Work::Delegated, id);
                 }
             }
-            Unit::Group(group) => self.epoch.reserved.retain(|it| it.1 != group),
+            self.epoch.unit_count = self.epoch.unit_count.saturating_sub(1);
+            self.change(txn, group).await?.remove(unit);
         }
-        self.epoch.unit_count = self.epoch.unit_count.saturating_sub(1);
-        Ok(self.change(txn, unit.group()).await?.remove(unit))
+        if matches!(unit, Unit::Directory(_)) {
+            return Ok(None);
+        }
+        self.epoch.reserved.retain(|it| it.1 != group);
+        Ok(self.change(txn, group).await?.release(own))
     }
 
     /// Whether the epoch may get further ids.

@@ -36,6 +36,8 @@ const EXPIRY: Duration = Duration::from_secs(10);
 /// A mount that has a term and ignores a recall for this long loses the term, and then its epoch.
 /// A failed chain stops its log for 30 s.
 const OVERDUE: Duration = Duration::from_secs(45);
+/// A recall is reported if a request still waits for it after this time.
+const REPORTED: Duration = Duration::from_secs(15);
 /// A recall that was not repeated for this long is forgotten.
 const FORGOTTEN: Duration = Duration::from_secs(15);
 /// How often the store is read while another server may commit the `Return`.
@@ -104,7 +106,7 @@ impl LeaseServer {
         let (open, now) = (self.recalls.open.lock(), self.env.now());
         let waiting = open
             .iter()
-            .filter(|(_, it)| it.since + EXPIRY < now && it.repeated + FORGOTTEN > now);
+            .filter(|(_, it)| it.since + REPORTED < now && it.repeated + TERM > now);
         let describe =
             |client| format!("the recall of a directory: client {client} does not return it");
         waiting

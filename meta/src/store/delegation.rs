@@ -128,13 +128,25 @@ impl Holdings {
         self.of(holder).units.insert(unit);
     }
 
-    /// Ends the delegation of a unit. Returns the ids that were reserved with it.
-    pub(crate) fn remove(&mut self, unit: Unit) -> Option<ReservedIds> {
-        let holding = self.0.iter_mut().find(|it| it.units.contains(&unit))?;
-        holding.units.remove(&unit);
-        let reserved = holding.reserved.take_if(|_| matches!(unit, Unit::Group(_)));
-        self.0.retain(|it| !it.units.is_empty());
-        reserved
+    /// Ends the delegation of a unit. Its reserved ids stay, because a mount whose group is revoked
+    /// may still store data for them.
+    pub(crate) fn remove(&mut self, unit: Unit) {
+        for holding in &mut self.0 {
+            holding.units.remove(&unit);
+        }
+        self.drop_empty();
+    }
+
+    /// Ends the reservation of an epoch. Returns its unused ids.
+    pub(crate) fn release(&mut self, holder: Holder) -> Option<ReservedIds> {
+        let unused = self.of(holder).reserved.take();
+        self.drop_empty();
+        unused
+    }
+
+    fn drop_empty(&mut self) {
+        self.0
+            .retain(|it| !it.units.is_empty() || it.reserved.is_some());
     }
 }
 

@@ -461,8 +461,9 @@ async fn of_replicas(
     )))
 }
 
-/// Chunks are written after their inode is stored, and removed before its entry in the garbage
-/// queue. So those that are there before and after a scan that has neither belong to no file.
+/// Chunks are written after their inode is stored or reserved, and removed before its entry in the
+/// garbage queue. So those that are there before and after a scan that has neither belong to no
+/// file.
 async fn of_unknown(client: &Client, found: &Found, second: &Scan, report: &mut Report) {
     let unknown = found
         .unknown

@@ -109,6 +109,10 @@ impl Scan {
                     }
                 }
                 Ok(Record::Kept(inode, holder)) => scan.note_layers(&inode, holder, false),
+                // These records precede the inodes, so a file that is created meanwhile is found.
+                Ok(Record::Delegation(Some(reserved))) => {
+                    reserved.ids().for_each(|it| scan.garbage.insert(it, ()))
+                }
                 _ => {}
             }
         };

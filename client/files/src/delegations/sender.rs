@@ -95,7 +95,8 @@ impl Sender {
                 let mut state = delegations.lock();
                 state.check_term(self.ctx.leases().unbroken_term(), now);
                 let look = state.return_idle(now);
-                (state.log.due(), look)
+                // The entries of an epoch that has failed need no data on the chains.
+                (state.log.due().filter(|_| state.fence.is_none()), look)
             };
             match due.into_iter().chain(look).min() {
                 Some(next) if next <= now => self.take().await,

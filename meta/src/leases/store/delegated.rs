@@ -176,9 +176,7 @@ impl LeasedTransaction {
                     EpochState::Live => self.met.add(holder, unit),
                     // Background work revokes nothing, because that would fence the mount.
                     EpochState::Expired if author.is_some() => {
-                        if let Some(reserved) = holdings.remove(unit) {
-                            delegation::collect(txn, &reserved, self.scope.leases.env.wall().0);
-                        }
+                        holdings.remove(unit);
                         delegation::store(txn, group, &holdings);
                     }
                     EpochState::Expired | EpochState::Ended => {}

@@ -250,7 +250,7 @@ impl Judge<'_> {
         let details = self.facts.details.iter();
         for (node, details) in details.filter(|(_, it)| !it.failing_work.is_empty()) {
             let work = some_of(details.failing_work.iter().cloned());
-            let text = format!("background work of node {node} has failed for a minute: {work}");
+            let text = format!("background work of node {node} keeps failing: {work}");
             let remedy = "it is repeated, so remove the cause: see penstock admin check";
             self.add(Kind::WorkFailing, format!("node {node}"), text, remedy);
         }
