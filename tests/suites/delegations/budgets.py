@@ -1,0 +1,149 @@
+"""Counts the requests of a mount for each file, and compares them with the budgets of the design. No time is measured."""
+
+import multiprocessing
+import os
+import random
+import time
+from collections import Counter
+from functools import cache, partial
+from pathlib import Path
+
+from hosts import Program, new_hosts
+from suite import IS_LONG, SEED, fileset, penstock, run
+
+FILES, FILES_PER_DIRECTORY, LENGTH = 3000, 20, 8192
+COLUMNS = ["awaited commits", "metadata RPCs", "storage RPCs"]
+# The limits for each file, in the order of `COLUMNS`.
+CREATE, COPY, REMOVE = (0.01, 0.05, 0), (0.02, 0.1, 0.3), (0.03, 0.05, 0)
+# A program that waits for one of these methods waits for no commit.
+READS = {f"meta.{it}" for it in ["lookup", "get_attr", "read_dir", "lookup_all", "get_xattr", "list_xattrs", "stat_fs"]}
+POLICIES = ["snapshot", "trash", "acl", "quota"]
+CROWD, CREATES = 16, 100
+# Each mount may ask for the directory and for ids, and return them after a recall.
+RECALL_REQUESTS = 6
+# The number of lookups and listings depends on how the hosts interleave.
+TOLERANCE = 1.1
+
+
+def paths():
+    return [Path(f"d{it // FILES_PER_DIRECTORY}", f"f{it}") for it in range(FILES)]
+
+
+@cache
+def sources():
+    """A local directory with the tree, its archives and its repository."""
+    top, choices = Path("sources").resolve(), random.Random(SEED)
+    for path in paths():
+        (top / "tree" / path.parent).mkdir(parents=True, exist_ok=True)
+        (top / "tree" / path).write_bytes(choices.randbytes(16) * (LENGTH // 16))
+    git = "git --git-dir ../git -c user.name=test -c user.email=test@example.org"
+    archives = f"tar -cf ../tree.tar .; zip -qr ../tree.zip .; git init -q --bare ../git; {git} --work-tree . add .; {git} --work-tree . commit -qm tree; {git} gc -q"
+    run("sh", "-ec", f"cd {top}/tree; {archives}")
+    return top
+
+
+def create_tree(top):
+    for number, path in enumerate(paths()):
+        if number % FILES_PER_DIRECTORY == 0:
+            (top / path.parent).mkdir()
+        os.close(os.open(top / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+
+
+def loads(source):
+    """Each load with its limits and its work in an empty directory. The last one removes what `tar` has made."""
+    return {
+        "create and close": (CREATE, create_tree),
+        "tar": (COPY, lambda top: run("tar", "-xf", source / "tree.tar", "-C", top)),
+        "cp -a": (COPY, lambda top: run("cp", "-a", source / "tree", top)),
+        "git clone": (COPY, lambda top: run("git", "clone", "-q", source / "git", top / "tree")),
+        "rsync -a": (COPY, lambda top: run("rsync", "-a", source / "tree", top)),
+        "unzip": (COPY, lambda top: run("unzip", "-q", source / "tree.zip", "-d", top)),
+        "rm -rf": (REMOVE, lambda top: run("rm", "-rf", top.with_name("tar"))),
+    }
+
+
+def sent(host):
+    """The requests of a mount. It always waits for notices, and asks for the free space by the clock."""
+    return Counter({method: it for method, it in host.requests().items() if method.startswith(("meta.", "storage.")) and method not in ("meta.follow", "meta.stat_fs")})
+
+
+def sent_when_quiet(hosts):
+    """Includes the work in the background. A mount returns its delegations after 1 s without a change."""
+    before = None
+    while (now := sum(map(sent, hosts), Counter())) != before:
+        before = now
+        time.sleep(1.5)
+    return now
+
+
+def set_policy(policy, top):
+    if policy == "snapshot":
+        penstock("snapshot", "create", top, f"s{time.monotonic_ns()}")
+    elif policy == "trash":
+        fileset("set", top, "--trash", "1d")
+    elif policy == "acl":
+        run("setfacl", "-d", "-m", "u:1000:rwx,g:1000:rx", top)
+    else:
+        fileset("set", top, "--max-bytes", "1TiB", "--max-files", 10**8)
+
+
+def table(policies, cluster):
+    (cluster.mount / "top").mkdir()
+    for policy in policies:
+        set_policy(policy, cluster.mount / "top")
+    print(f"  | for each file, with {', '.join(policies) or 'no policy'} | {' | '.join(COLUMNS)} |\n  | --- | --- | --- | --- |")
+    for name, (limits, work) in loads(sources()).items():
+        (cluster.mount / "top" / name).mkdir()
+        if "snapshot" in policies:
+            set_policy("snapshot", cluster.mount / "top")
+        # A new mount has nothing in its cache, and its counters begin at zero.
+        with new_hosts(1) as (host,):
+            work(host.dir / "top" / name)
+            requests = sent_when_quiet([host])
+            awaited = {method: it for method, it in host.counters("client_awaited_requests_total").items() if method not in READS}
+            if said := host.unmount():
+                yield f"{name}: the unmount says: {said}"
+        counts = [awaited, *({method: it for method, it in requests.most_common() if method.startswith(role)} for role in ("meta.", "storage."))]
+        figures = [sum(it.values()) / FILES for it in counts]
+        print(f"  | {name} | {' | '.join(f'{it:.3f} of {limit}' + ' MISSED' * (it > limit) for it, limit in zip(figures, limits))} |")
+        yield from (f"{name}: {column}: {count}" for column, count, it, limit in zip(COLUMNS, counts, figures, limits) if it > limit)
+
+
+def create_files(directory, prefix, count, start):
+    start.wait()
+    for number in range(count):
+        os.close(os.open(directory / f"{prefix}-{number}", os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+
+
+def list_until(directory, start, stop):
+    start.wait()
+    while not stop.wait(0.002):
+        os.listdir(directory)
+
+
+def contended(count, is_listed, cluster):
+    """Compares mounts that may ask for delegations with mounts that never do."""
+    requests, creates = {}, CREATES * (10 if is_listed else 1)
+    for options in "dirsync", "defaults":
+        (cluster.mount / options).mkdir()
+        start, stop = multiprocessing.Barrier(count + is_listed), multiprocessing.Event()
+        with new_hosts(count, options) as hosts:
+            listers = [Program(list_until, cluster.mount / options, start, stop)] if is_listed else []
+            for program in [Program(create_files, it.dir / options, it.dir.name, creates, start) for it in hosts]:
+                program.result()
+            stop.set()
+            for program in listers:
+                program.result()
+            requests[options] = sent_when_quiet(hosts)
+            yield from filter(None, (it.unmount() for it in hosts))
+        if len(os.listdir(cluster.mount / options)) != count * creates:
+            yield f"with {options}, files are missing"
+    plain, deferring = (it.total() for it in requests.values())
+    print(f"  a create needs {deferring / count / creates:.3f} requests, and {plain / count / creates:.3f} with dirsync")
+    if deferring > plain * TOLERANCE + count * RECALL_REQUESTS:
+        yield f"delegations cost requests: {requests}"
+
+
+ALL = {"counts": partial(table, []), "counts-policies": partial(table, POLICIES)}
+ALL |= {f"counts-{it}": partial(table, [it]) for it in POLICIES if IS_LONG}
+ALL |= {"crowd": partial(contended, CROWD, False), "lister": partial(contended, 1, True)}
