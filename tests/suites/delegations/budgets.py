@@ -1,4 +1,7 @@
-"""Counts the requests of a mount for each file, and compares them with the budgets of the design. No time is measured."""
+"""Counts the requests of a mount for each file, and compares them with the budgets of the design. No time is measured.
+
+The sender also sends a batch when its log is old or quiet, so a busy machine has more batches for each file.
+"""
 
 import multiprocessing
 import os

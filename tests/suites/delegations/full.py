@@ -56,7 +56,7 @@ def wrong_files(source, top, said):
     wrong = []
     for path in top.glob("*/d*/f*"):
         try:
-            if f"{path}'" not in said and path.read_bytes() != (source / path.parent.name / path.name).read_bytes():
+            if f"/{path.relative_to(top)}'" not in said and path.read_bytes() != (source / path.parent.name / path.name).read_bytes():
                 wrong.append(f"{path.relative_to(top)}: {path.stat().st_size} bytes")
         except OSError as error:
             wrong.append(f"{path.relative_to(top)}: {error.strerror}")
