@@ -9,7 +9,7 @@ jobs:
   files:
     runs-on: ubuntu-latest
     # The images are installed with mounts and an emulator of their own.
-    container: {image: "rust:1.95-bookworm", options: --privileged}
+    container: {image: "rust:1.100-bookworm", options: --privileged}
     steps:
       - uses: actions/checkout@v4
       - uses: azure/setup-helm@v4

@@ -45,8 +45,7 @@ fn find() -> PathBuf {
             "--bin",
             "penstock-meta-fdb",
             "--bin",
-            "penstock-fdb-substitute",
-        ])
+            "penstock-fdb-substitute", "--example", "fdb_c"])
         .args(build_dir().ends_with("release").then_some("--release"))
         .current_dir(workspace())
         .status()
@@ -61,11 +60,11 @@ fn find() -> PathBuf {
     path
 }
 
-/// The directory into which programs are built. The file of this test is in its `deps`.
+/// The directory into which programs are built. The file of this test lies below its `build`.
 fn build_dir() -> PathBuf {
     let test = std::env::current_exe().expect("a process knows its file");
-    let dir = test.parent().and_then(Path::parent);
-    dir.expect("tests lie in target/PROFILE/deps").to_owned()
+    let build = test.ancestors().find(|it| it.ends_with("build"));
+build.and_then(Path::parent).expect("tests lie in target/PROFILE/build").to_owned()
 }
 
 /// A directory on a real disk for the data of tests.

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, Rng as _, SeedableRng as _, rngs::SmallRng};
 
 use crate::run;
 

@@ -90,7 +90,7 @@ struct Call {
     ended: VecDeque<Ended<Destination>>,
 }
 
-type Parts = SmallVec<[(Wanted, Destination); 1]>;
+type Parts = SmallVec<(Wanted, Destination), 1>;
 
 impl StorageClient {
     /// Reads `Content::Chunks` into a buffer.
@@ -138,7 +138,7 @@ impl StorageClient {
         offset: u64,
         into: &ProgramBuf,
     ) -> Result<Found, Status> {
-        let (mut parts, mut loans, mut start) = (Parts::new(), SmallVec::<[_; 4]>::new(), 0);
+        let (mut parts, mut loans, mut start) = (Parts::new(), SmallVec::<_, 4>::new(), 0);
         for chunk in layout.split(layer, offset, into.len() as u64) {
             let end = start + chunk.length as usize;
             let Some(loan) = into.lend_part(start..end) else {

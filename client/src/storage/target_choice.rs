@@ -176,7 +176,7 @@ impl TargetChoice {
                 measured,
             })
         };
-        let candidates: SmallVec<[Candidate; 4]> = chain.serving().filter_map(candidate).collect();
+        let candidates: SmallVec<Candidate, 4> = chain.serving().filter_map(candidate).collect();
         let latencies = candidates.iter().filter_map(|it| it.measured.latency);
         let best = latencies.map(|latency| latency.micros).min().unwrap_or(0);
         let is_equal = |it: &Candidate| {

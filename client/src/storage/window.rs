@@ -239,7 +239,7 @@ impl Window {
 
     /// The first request that fits, of the user with the fewest bytes in flight (protocol FA1).
     fn next(&self) -> Option<usize> {
-        let mut firsts = SmallVec::<[(u32, usize); 4]>::new();
+        let mut firsts = SmallVec::<(u32, usize), 4>::new();
         for (index, (request, _)) in self.waiting.iter().enumerate() {
             if firsts.iter().all(|it| it.0 != request.user) && self.has_room(Some(request.chain)) {
                 firsts.push((request.user, index));

@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, Rng, SeedableRng, rngs::SmallRng};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 pub use tokio::time::Instant;
@@ -218,7 +218,7 @@ impl fmt::Debug for Env {
 impl Env {
     /// The real environment: system clock, and randomness from the operating system.
     pub fn real() -> Self {
-        Self::build(SmallRng::from_os_rng(), WallClock::System, None)
+        Self::build(rand::make_rng::<SmallRng>(), WallClock::System, None)
     }
 
     /// A repeatable environment. Requires a tokio runtime, which should be single-threaded with
@@ -542,7 +542,7 @@ impl Env {
         if matches!(self.shared.wall, WallClock::Simulated { .. }) {
             return self.random_u128();
         }
-        let mut system = SmallRng::from_os_rng();
+        let mut system = rand::make_rng::<SmallRng>();
         (u128::from(system.next_u64()) << 64) | u128::from(system.next_u64())
     }
 

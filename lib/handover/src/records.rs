@@ -279,7 +279,7 @@ impl Handover {
         let bytes = match postcard::to_slice(content, &mut space) {
             Ok(bytes) => &*bytes,
             Err(_) => {
-                long = postcard::to_stdvec(content).unwrap_or_default();
+                long = postcard::to_vec(content).unwrap_or_default();
                 &long
             }
         };

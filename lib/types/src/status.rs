@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_code_of_a_later_release_is_an_internal_error() {
-        let bytes = postcard::to_stdvec(&65_000_u16).unwrap();
+        let bytes = postcard::to_vec(&65_000_u16).unwrap();
         assert_eq!(
             postcard::from_bytes::<StatusCode>(&bytes).unwrap(),
             StatusCode::Internal

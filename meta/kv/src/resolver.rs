@@ -24,7 +24,7 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 pub(crate) const ENTRIES_MAX: usize = 100_000;
 
 /// Most keys need no allocation.
-type Key = smallvec::SmallVec<[u8; 32]>;
+type Key = smallvec::SmallVec<u8, 32>;
 
 #[derive(Debug)]
 pub(crate) struct Resolver {

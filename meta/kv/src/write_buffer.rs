@@ -24,7 +24,7 @@ pub(crate) enum Pending {
     Set(Bytes),
     Clear,
     /// Operations that are applied in this order to the value at commit time.
-    Atomic(SmallVec<[AtomicOp; 1]>),
+    Atomic(SmallVec<AtomicOp, 1>),
 }
 
 /// A key that contains the versionstamp of the commit.

@@ -35,7 +35,7 @@ enum Part {
 #[derive(Clone, Debug, Default)]
 struct Slot {
     /// Their authors. `None` stands for several clients, or for this server.
-    under_way: smallvec::SmallVec<[Option<ClientId>; 2]>,
+    under_way: smallvec::SmallVec<Option<ClientId>, 2>,
     /// The number of the last change that has ended, and its author.
     last: (u64, Option<ClientId>),
     /// The number of the last change by another author than that one.

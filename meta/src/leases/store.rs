@@ -255,7 +255,7 @@ struct LeasedTransaction {
     begun: u64,
     /// The inodes that the transaction has read, and those of which it stores sessions. Empty if it
     /// recalls nothing.
-    read: SmallVec<[InodeId; 4]>,
+    read: SmallVec<InodeId, 4>,
     opened: Vec<InodeId>,
     changes: Changes,
     groups: delegated::Groups,

@@ -42,7 +42,7 @@ pub fn key(parent: InodeId, name: &[u8]) -> Vec<u8> {
 }
 
 /// The key of a name, without an allocation for most names.
-fn short_key(parent: InodeId, name: &[u8]) -> smallvec::SmallVec<[u8; 64]> {
+fn short_key(parent: InodeId, name: &[u8]) -> smallvec::SmallVec<u8, 64> {
     inode_key(PREFIX, parent)
         .iter()
         .chain(name)

@@ -8,7 +8,7 @@ use std::{cell::RefCell, future::Future, time::Duration};
 
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime as Tokio;
-use rand_010::{SeedableRng as _, rngs::StdRng};
+use rand::{SeedableRng as _, rngs::StdRng};
 
 thread_local! {
     static FIXED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
@@ -88,7 +88,7 @@ impl AsyncRuntime for Runtime {
 
 #[cfg(test)]
 mod tests {
-    use rand_010::Rng as _;
+    use rand::Rng as _;
 
     use super::*;
 

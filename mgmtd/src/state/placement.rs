@@ -25,7 +25,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use types::{
     chain::{CREATED_MAX, Chain},
     code::{CREATED_MEMBERS_MAX, Code},

@@ -10,7 +10,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .ok_or("usage: penstock-fdb-substitute DIRECTORY")?,
     );
     fs::create_dir_all(&directory)?;
-    let library = env::current_exe()?.with_file_name("deps/libfdb_substitute.so");
+    let library = env::current_exe()?.with_file_name("examples/libfdb_c.so");
     fs::copy(library, directory.join("libfdb_c.so"))?;
     Ok(fdb_substitute::server::serve(&directory)?)
 }

@@ -39,7 +39,7 @@ def build_image():
     os.mkdir("built")
     for name in ["penstock", "penstock-mover", "penstock-csi", "penstock-meta-fdb"]:
         shutil.copy(Path(PROGRAM).with_name(name), "built")
-    shutil.copy(Path(PROGRAM).parent / "deps/libfdb_substitute.so", "built/libfdb_c.so")
+    shutil.copy(Path(PROGRAM).parent / "examples/libfdb_c.so", "built/libfdb_c.so")
     arguments = ["--build-arg=BASE=localhost/base", "--build-arg=FOUNDATIONDB=libfdb_c.so", "--isolation=chroot", "--pull-never"]
     buildah("build", *arguments, "--file", TOP / "deploy/Containerfile", "--tag", "penstock", "built")
     return Path(buildah("mount", buildah("from", "--pull-never", "penstock")))

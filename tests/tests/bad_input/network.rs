@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tests::{cluster::Cluster, process};
 
 const READ_LIMIT: Duration = Duration::from_secs(10);

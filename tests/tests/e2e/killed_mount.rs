@@ -11,7 +11,7 @@ use std::{
 };
 
 use common::testing::{by_effort, seed_or};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use rustix::fs::OFlags;
 use tests::{cluster::Cluster, history::History, process, run};
 

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tests::{cluster::Cluster, run, wait};
 
 const MIB: usize = 1 << 20;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use rustix::process::Signal;
 use tests::{cluster::Cluster, prober::Prober, process, run, second_mount::SecondMount, wait};
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use common::testing::by_effort;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use rustix::process::Signal;
 use tests::{binary, cluster::Cluster, process, run, wait};
 

@@ -200,7 +200,7 @@ struct Part<M> {
     call: CallId,
     into: Option<M>,
     /// Replicas that failed since the last pause, or that are being asked.
-    tried: SmallVec<[TargetId; 4]>,
+    tried: SmallVec<TargetId, 4>,
     /// Its attempts, or 1 while it waits.
     holders: u8,
     /// The first node that is being asked.
@@ -245,7 +245,7 @@ pub(super) struct Machine<M> {
     pub(super) lanes: Gather<Attempt<M>>,
     choice: TargetChoice,
     attempt_limit: Duration,
-    pub(super) outputs: SmallVec<[Output; 8]>,
+    pub(super) outputs: SmallVec<Output, 8>,
 }
 
 /// The most lists in `Machine::spare`, and their greatest length.

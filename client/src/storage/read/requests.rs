@@ -102,7 +102,7 @@ struct Content {
     reads: Vec<ReadItem>,
     destinations: Vec<RegisteredBuf>,
     /// The destinations of all its reads, instead of buffers.
-    program: SmallVec<[ProgramBuf; 4]>,
+    program: SmallVec<ProgramBuf, 4>,
     /// When the first of its operations fails.
     deadline: Instant,
     /// Whether the node has to verify the bytes.
@@ -191,7 +191,7 @@ impl Shared {
             let sent = self.env.now();
             let attempts = self.step(sent, |machine, _| machine.take_request(node));
             if let Some(longest) = attempts.iter().map(Attempt::bytes).max() {
-                let mut ids = SmallVec::<[_; 4]>::new();
+                let mut ids = SmallVec::<_, 4>::new();
                 for id in attempts.iter().filter_map(Attempt::trace) {
                     ids.extend((ids.last() != Some(&id)).then_some(id));
                 }
@@ -388,7 +388,7 @@ impl Request<'_> {
         let (now, mut measured) = (shared.env.now(), None);
         let took = now.saturating_duration_since(self.sent);
         let mut checked =
-            SmallVec::<[_; 1]>::with_capacity(reply.results.len().min(attempts.len()));
+            SmallVec::<_, 1>::with_capacity(reply.results.len().min(attempts.len()));
         for (index, result) in reply.results.into_iter().enumerate() {
             let place = place(&reply.parts, index);
             let Some(mut attempt) = attempts.get_mut(place).and_then(Option::take) else {

@@ -47,7 +47,7 @@ pub enum DecodeError {
 pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL_BYTES);
     bytes.extend(T::VERSION.to_le_bytes());
-    postcard::to_extend(value, bytes).expect("types of this crate have known lengths")
+append_body(bytes, value)
 }
 
 /// Decodes the output of `encode`.
@@ -86,7 +86,7 @@ pub fn encode_body_with<T: Serialize>(value: &T, more: usize) -> Vec<u8> {
 
 /// Appends the encoding of `value` to `bytes`.
 pub fn append_body<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
-    postcard::to_extend(value, bytes).expect("types of this crate have known lengths")
+    postcard::serialize_with_flavor(value, bytes).expect("types of this crate have known lengths")
 }
 
 /// Decodes the output of `encode_body`. Additional bytes are refused, because they would be fields

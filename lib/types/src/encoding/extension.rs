@@ -125,7 +125,7 @@ impl Extensions {
 
     fn of(entries: Entries) -> Result<Self, TooLarge> {
         let size =
-            postcard::serialize_with_flavor(&entries, postcard::ser_flavors::Size::default());
+            postcard::serialized_size(&entries);
         if size.is_ok_and(|size| size <= BYTES_MAX) {
             Ok(Self((!entries.is_empty()).then(|| Arc::new(entries))))
         } else {

@@ -148,7 +148,7 @@ struct StopOnPanic<'a>(&'a OpenStore);
 /// The accepted transactions of a batch.
 struct Judged {
     changes: Changes,
-    accepted: SmallVec<[(CommitVersion, Reply); 1]>,
+    accepted: SmallVec<(CommitVersion, Reply), 1>,
 }
 
 impl Drop for StopOnPanic<'_> {

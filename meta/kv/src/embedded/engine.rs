@@ -123,7 +123,7 @@ impl Engine {
         options: RangeOptions,
     ) -> Result<(RangePage, Option<Bytes>), KvError> {
         let mut page = RangePage::default();
-        let mut parts: smallvec::SmallVec<[_; 1]> = ranges
+        let mut parts: smallvec::SmallVec<_, 1> = ranges
             .iter()
             .flat_map(|range| self.trees.parts(range))
             .collect();

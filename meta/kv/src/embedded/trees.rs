@@ -53,7 +53,7 @@ impl Trees {
     }
 
     /// Splits `range` where the tree changes. The parts are in order.
-    pub(super) fn parts(&self, range: &KeyRange) -> smallvec::SmallVec<[(KeyRange, &Keyspace); 1]> {
+    pub(super) fn parts(&self, range: &KeyRange) -> smallvec::SmallVec<(KeyRange, &Keyspace), 1> {
         let mut parts = smallvec::SmallVec::new();
         let mut rest = range.clone();
         for short_lived in &self.short_lived_ranges {

@@ -26,11 +26,11 @@ pub(super) struct Changes {
     /// All attributes are noted as `Fact::Inode` unless their key says more.
     facts: Vec<Fact>,
     /// Whether inodes are directories.
-    kinds: SmallVec<[(InodeId, bool); 2]>,
+    kinds: SmallVec<(InodeId, bool), 2>,
     /// The files whose chunks are queued for removal.
-    queued: SmallVec<[InodeId; 2]>,
+    queued: SmallVec<InodeId, 2>,
     /// The inodes that get a session or a lock, or count for other limits.
-    used: SmallVec<[InodeId; 2]>,
+    used: SmallVec<InodeId, 2>,
 }
 
 impl Changes {
@@ -77,7 +77,7 @@ impl Changes {
     }
 
     /// The units that the transaction changes, by their groups. No mount has the inode `made`.
-    pub(super) fn units(&mut self, made: InodeId) -> SmallVec<[Unit; 4]> {
+    pub(super) fn units(&mut self, made: InodeId) -> SmallVec<Unit, 4> {
         self.kinds.sort_unstable();
         let of_inode = |id: InodeId| match self.kinds.binary_search(&(id, true)) {
             _ if id == made => None,
@@ -88,7 +88,7 @@ impl Changes {
             Fact::Inode(id) => of_inode(*id),
             other => Some(other.unit()),
         });
-        let mut units: SmallVec<[Unit; 4]> = changed
+        let mut units: SmallVec<Unit, 4> = changed
             .chain(self.used.iter().copied().filter_map(of_inode))
             .collect();
         // The kind of an inode that is not written may be unknown.

@@ -74,7 +74,7 @@ impl Met {
 }
 
 /// The holdings that a transaction has read, by their groups.
-pub(super) type Groups = SmallVec<[(u64, Holdings); 2]>;
+pub(super) type Groups = SmallVec<(u64, Holdings), 2>;
 
 impl Author {
     /// Whether the request may change the units of an epoch without a recall.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use types::id::NodeId;
 
 use crate::state::command::Location;

@@ -111,7 +111,7 @@ fn plan(
     request: &ReadRequest,
     incoming: &Incoming,
     parallel: usize,
-) -> SmallVec<[Group; 1]> {
+) -> SmallVec<Group, 1> {
     let is_usual = request.mode == ReadMode::Linearizable
         && request.reads.len() <= parallel
         && neighbours::storage_node(incoming).is_none()
@@ -121,7 +121,7 @@ fn plan(
         now: node.env.now(),
         known: SmallVec::new(),
     };
-    let mut groups: SmallVec<[Group; 1]> = SmallVec::new();
+    let mut groups: SmallVec<Group, 1> = SmallVec::new();
     for (number, item) in (0..).zip(&request.reads) {
         let target = is_usual.then(|| serving.target(item)).flatten();
         let Some((target, mut read)) = target.and_then(|it| {
@@ -184,7 +184,7 @@ impl DiskReads {
 struct Serving<'a> {
     node: &'a Node,
     now: common::env::Instant,
-    known: SmallVec<[(Arc<Target>, types::version::ChainVersion); 16]>,
+    known: SmallVec<(Arc<Target>, types::version::ChainVersion), 16>,
 }
 
 impl Serving<'_> {

@@ -2,7 +2,7 @@
 //! postcard writes, which a test checks.
 
 use common::env::Env;
-use postcard::Error;
+use serde::de::value::Error;
 use serde::{Serialize, ser};
 
 /// The most elements of a list that is made longer.

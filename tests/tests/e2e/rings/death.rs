@@ -9,7 +9,7 @@ use std::{
 };
 
 use common::testing::by_effort;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use ring::{Errno, Io, Session};
 use rustix::process::Signal;
 use tests::{cluster::Cluster, process, run, second_mount::SecondMount, wait};

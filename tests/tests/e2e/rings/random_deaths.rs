@@ -29,7 +29,7 @@ use std::{
 };
 
 use common::testing::{by_effort, seed_or};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use ring::Session;
 use tests::{cluster::Cluster, run, wait};
 

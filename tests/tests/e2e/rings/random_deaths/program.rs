@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use ring::{Errno, Io, Ring};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tests::wait;

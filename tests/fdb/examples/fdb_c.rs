@@ -1,0 +1,3 @@
+//! The substitute as `libfdb_c.so`.
+
+use fdb_substitute as _;
