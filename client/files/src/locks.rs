@@ -158,6 +158,12 @@ impl Locks {
         })
     }
 
+    /// Like `writable`, for a file that a program is about to lock (protocol DG10).
+    fn to_lock(&self, handle: HandleId) -> Result<Arc<FileHandle>, Status> {
+        self.writable(handle)
+            .inspect(|it| self.ctx.delegations.note_durable(it.file.inode))
+    }
+
     /// An open file through which a program is about to write.
     ///
     /// # Errors
@@ -167,7 +173,7 @@ impl Locks {
         self.ctx.client.meta.check_admitted()?;
         let open = self.ctx.handles.file(handle)?;
         self.ctx.delegations.check_handle(open.id)?;
-        self.ctx.delegations.note_durable(open.file.inode);
+
         let losses = || self.ctx.losses();
         if self.table.has_lost(open.file.inode, losses) {
             Err(lock_has_ended(&open.file))

@@ -19,7 +19,7 @@ COLUMNS = ["awaited commits", "metadata RPCs", "storage RPCs"]
 # The limits for each file, in the order of `COLUMNS`.
 CREATE, COPY, REMOVE = (0.01, 0.05, 0), (0.02, 0.1, 0.3), (0.03, 0.05, 0)
 # A program that waits for one of these methods waits for no commit.
-READS = {f"meta.{it}" for it in ["lookup", "get_attr", "read_dir", "lookup_all", "get_xattr", "list_xattrs", "stat_fs"]}
+READS = {f"meta.{it}" for it in ["lookup", "get_attr", "read_dir", "read_tree", "lookup_all", "get_xattr", "list_xattrs", "stat_fs"]}
 POLICIES = ["snapshot", "trash", "acl", "quota"]
 CROWD, CREATES = 16, 100
 # Each mount may ask for the directory and for ids, and return them after a recall.

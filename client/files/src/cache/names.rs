@@ -1,6 +1,7 @@
 //! What the names in directories lead to. With leases, the kernel asks for each name of a path
 //! again and again, and gets its answers from here.
 
+use common::env::Instant;
 use std::collections::BTreeMap;
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -64,6 +65,8 @@ struct Directory {
     /// Set if all names in it are known since then: it was made here, or listed. Each later change
     /// of this client leaves an entry in `names`.
     complete_since: Option<Since>,
+    /// When a server was last asked for all of its names.
+    fetched: Option<Instant>,
     /// How many lookups in it needed a server.
     lookups: u32,
     /// How often it was listed.
@@ -246,6 +249,7 @@ impl NameCache {
                 }
             }
         }
+        known.fetched = Some(since.asked);
         known.complete_since = Some(if is_exact {
             since.with_own_changes()
         } else {
@@ -288,6 +292,11 @@ impl NameCache {
             all.extend(inode.map(|it| (name.to_vec(), it)));
         }
         Some(all)
+    }
+
+    /// When a server was last asked for all names of a directory.
+    pub(crate) fn fetched(&self, directory: InodeId) -> Option<Instant> {
+        self.names.lock().directories.get(&directory)?.fetched
     }
 
     /// Whether all names of a directory were known at some time.

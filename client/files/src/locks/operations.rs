@@ -45,7 +45,7 @@ impl FileSystem {
         on_conflict: OnConflict<'a>,
     ) -> BoxFuture<'a, Result<Option<Inode>, Status>> {
         Box::pin(async move {
-            let (id, handle) = (handle, self.parts.locks.writable(handle)?);
+            let (id, handle) = (handle, self.parts.locks.to_lock(handle)?);
             let (waits, requests) = (&self.parts.locks, &self.parts.lock_requests);
             let lock = lockable(lock);
             let (locks, holder) = (&self.parts.locks.table, (handle.file.inode, owner));
@@ -228,7 +228,7 @@ impl FileSystem {
         owner: LockOwner,
         lock: FileLock,
     ) -> Option<Result<(), Status>> {
-        let open = self.parts.locks.writable(handle).ok()?;
+        let open = self.parts.locks.to_lock(handle).ok()?;
         let (locks, holder) = (&self.parts.locks.table, (open.file.inode, owner));
         if locks.is_ending(holder) {
             return None;

@@ -86,7 +86,7 @@ impl FileSystem {
         last: LastName,
     ) -> Result<Location, Status> {
         let remembers = self.parts.remembers_directories.load(Ordering::Relaxed);
-        let remembered = Some(&self.ctx.cache.names).filter(|_| remembers);
+        let remembered = remembers.then_some(&self.ctx.cache.names);
         let (mut directory, mut links) = (self.top(), 0);
         // The next one is at the end.
         let mut left = names(path);

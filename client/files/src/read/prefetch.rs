@@ -24,10 +24,12 @@ const AHEAD: u32 = 512;
 /// So many names of a listing come with their attributes, if programs look for existing files.
 const DESCRIBED: u32 = 256;
 
-/// A program walks through a tree if so many directories were listed for the first time within
+/// A program walks through a tree if so many directories were missing in the cache within
 /// `WALK_TIME`.
 const WALK_LISTINGS: usize = 3;
 const WALK_TIME: Duration = Duration::from_secs(1);
+/// A directory that is listed again within this time changes often, and belongs to no walk.
+const WALK_AGAIN: Duration = Duration::from_secs(10);
 /// The next directories of a walk are searched among so many names.
 const WALK_NAMES: usize = 4096;
 
@@ -87,21 +89,30 @@ impl Prefetch {
     /// gets the directory and the next ones, and returns true (protocol LE15).
     pub(crate) async fn read_tree(&self, identity: &Identity, directory: InodeId) -> bool {
         let cache = &self.ctx.cache;
-        let is_new = |id| !cache.names.was_listed(id);
+        let (user, now) = (self.ctx.acting(identity), self.ctx.env().now());
+        let is_due = |id| {
+            cache
+                .names
+                .fetched(id)
+                .is_none_or(|it| it + WALK_AGAIN <= now)
+        };
+        let is_walked = |id| cache.names.was_listed(id);
         let parent = |id| {
             cache
                 .valid(id, |it, _| it.parent().filter(|_| it.is_ordinary()))
                 .flatten()
         };
         let Some(above) =
-            parent(directory).filter(|it| is_new(directory) && !is_new(*it) && self.is_walking())
+            parent(directory).filter(|it| is_due(directory) && is_walked(*it) && self.is_walking())
         else {
             return false;
         };
+        let is_lacking =
+            |id| is_due(id) && parent(id).is_some() && cache.listing(&user, id, true).is_none();
         let next = cache
-            .following((above, directory), |it| !is_new(it))
+            .following((above, directory), is_walked)
             .take(WALK_NAMES);
-        let roots = next.filter(|it| *it == directory || is_new(*it) && parent(*it).is_some());
+        let roots = next.filter(|it| *it == directory || is_lacking(*it));
         let roots = Vec::from_iter(roots.take(ROOTS_MAX));
         // After a failure, the ordinary listing returns the error.
         let Reply { value, since } = self.ctx.send::<ReadTree>(identity, &roots).await;
@@ -117,7 +128,7 @@ impl Prefetch {
         true
     }
 
-    /// Counts the first listing of a directory.
+    /// Counts a listing that needs a server.
     fn is_walking(&self) -> bool {
         let (mut walked, now) = (self.walked.lock(), self.ctx.env().now());
         walked.push_back(now);

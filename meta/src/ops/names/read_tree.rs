@@ -68,7 +68,7 @@ impl Operation for ReadTree {
             PAGE_MAX
         };
         let (mut next, mut listed) = (Vec::from_iter(roots.iter().rev().copied()), Vec::new());
-        let mut rehearsed = BTreeSet::new();
+        let (mut rehearsed, mut visited) = (BTreeSet::new(), BTreeSet::new());
         while let Some(id) = next.last().copied().filter(|_| left > 0) {
             if txn.is_remote() && !rehearsed.contains(&id) {
                 let some = next
@@ -83,6 +83,10 @@ impl Operation for ReadTree {
                 .await;
             }
             next.pop();
+            // One root can lie below another one.
+            if !visited.insert(id) {
+                continue;
+            }
             let Some(whole) = list(txn, ctx, id).await? else {
                 left = left.saturating_sub(SMALL_DIRECTORY_MAX);
                 continue;

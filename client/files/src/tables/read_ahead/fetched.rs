@@ -30,7 +30,7 @@ impl Memory {
     pub(super) fn reserve(used: &Arc<AtomicUsize>, bytes: usize, max: usize) -> Option<Self> {
         let add = |now: usize| now.checked_add(bytes).filter(|sum| *sum <= max);
         let order = Ordering::Relaxed;
-        used.fetch_update(order, order, add).ok()?;
+        used.try_update(order, order, add).ok()?;
         Some(Self {
             bytes,
             used: used.clone(),
