@@ -198,7 +198,7 @@ async fn start_nodes(group: &Group, count: u32) -> Shutdown {
                 .unwrap(),
         );
         drop(group.env.spawn("node", async move {
-            for number in 1.. {
+            for number in 1..=u64::MAX {
                 let (heartbeat, sent) = (plain_heartbeat(id, 1, number), env.now());
                 drop(
                     client

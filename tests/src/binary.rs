@@ -45,7 +45,10 @@ fn find() -> PathBuf {
             "--bin",
             "penstock-meta-fdb",
             "--bin",
-            "penstock-fdb-substitute", "--example", "fdb_c"])
+            "penstock-fdb-substitute",
+            "--example",
+            "fdb_c",
+        ])
         .args(build_dir().ends_with("release").then_some("--release"))
         .current_dir(workspace())
         .status()
@@ -64,7 +67,10 @@ fn find() -> PathBuf {
 fn build_dir() -> PathBuf {
     let test = std::env::current_exe().expect("a process knows its file");
     let build = test.ancestors().find(|it| it.ends_with("build"));
-build.and_then(Path::parent).expect("tests lie in target/PROFILE/build").to_owned()
+    build
+        .and_then(Path::parent)
+        .expect("tests lie in target/PROFILE/build")
+        .to_owned()
 }
 
 /// A directory on a real disk for the data of tests.

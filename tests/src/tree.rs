@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use rand::{RngExt as _, Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use crate::run;
 

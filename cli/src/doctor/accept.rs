@@ -120,7 +120,9 @@ fn write_and_verify(
     let [mut content, mut found] = [(); 2].map(|()| pool.allocate(bytes as usize));
     let measure = |index| {
         content
-            .chunks_exact_mut(8)
+            .as_chunks_mut::<8>()
+            .0
+            .iter_mut()
             .for_each(|it| it.copy_from_slice(&env.random_u64().to_le_bytes()));
         let (offset, began) = (u64::from(index) * u64::from(layout.chunk_size), env.now());
         file.write_all_at(&content, offset)

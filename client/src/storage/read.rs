@@ -192,10 +192,7 @@ impl StorageClient {
             }
             let mut count = 0;
             for chunk in layout.split(inode, offset, length as u64) {
-                let position = (
-                    index,
-                    Some(count).filter(|_| chunk.length as usize != length),
-                );
+                let position = (index, (chunk.length as usize != length).then_some(count));
                 let into = Destination::Buffer(buf.split_to(chunk.length as usize));
                 parts.push((Wanted::new(layout, chunk, position), into));
                 count += 1;

@@ -11,7 +11,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use common::sync::{Mutex, RwLock};
+use common::sync::{Mutex, RecursiveRwLock};
 use handover::{Area, HandoverRecord};
 use rustix::{
     io::Errno,
@@ -89,7 +89,7 @@ pub(crate) struct Device {
     begun: AtomicU64,
     pub(crate) write_backs: AtomicU64,
     /// Shared while the answer to a `Transfer` is being sent.
-    replying: RwLock<()>,
+    replying: RecursiveRwLock<()>,
 }
 
 impl From<File> for Device {
@@ -101,7 +101,7 @@ impl From<File> for Device {
             reads: AtomicU64::new(0),
             begun: AtomicU64::new(0),
             write_backs: AtomicU64::new(0),
-            replying: RwLock::default(),
+            replying: RecursiveRwLock::default(),
         }
     }
 }
@@ -266,7 +266,7 @@ impl Device {
             drop(kept);
             return false;
         };
-        let _replying = answered.transfer.map(|_| self.replying.read_recursive());
+        let _replying = answered.transfer.map(|_| self.replying.read());
         drop(requests);
         match self.send(number, -error, content) {
             Ok(()) => true,

@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{RngExt, Rng, SeedableRng, rngs::SmallRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 pub use tokio::time::Instant;
@@ -120,6 +120,11 @@ fn metered<T: 'static>(meter: Arc<AtomicU64>, mut future: Boxed<T>) -> Boxed<T> 
         meter.fetch_add(u64::try_from(nanos).unwrap_or(0), Ordering::Relaxed);
         polled
     }))
+}
+
+/// Not seeded by the generator of the thread, because a forked process would repeat its numbers.
+fn seeded_by_system() -> SmallRng {
+    SmallRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system has random numbers")
 }
 
 /// Blocks this thread, which must be allowed to block (`Env::blocking`).
@@ -218,7 +223,7 @@ impl fmt::Debug for Env {
 impl Env {
     /// The real environment: system clock, and randomness from the operating system.
     pub fn real() -> Self {
-        Self::build(rand::make_rng::<SmallRng>(), WallClock::System, None)
+        Self::build(seeded_by_system(), WallClock::System, None)
     }
 
     /// A repeatable environment. Requires a tokio runtime, which should be single-threaded with
@@ -542,7 +547,7 @@ impl Env {
         if matches!(self.shared.wall, WallClock::Simulated { .. }) {
             return self.random_u128();
         }
-        let mut system = rand::make_rng::<SmallRng>();
+        let mut system = seeded_by_system();
         (u128::from(system.next_u64()) << 64) | u128::from(system.next_u64())
     }
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-pub use parking_lot::{RwLockReadGuard, WaitTimeoutResult};
+pub use parking_lot::{RecursiveRwLock, RwLockReadGuard, WaitTimeoutResult};
 
 use crate::panics;
 
@@ -69,11 +69,6 @@ impl<T> RwLock<T> {
     #[inline]
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
         self.0.read()
-    }
-
-    /// Joins other readers even if a writer waits.
-    pub fn read_recursive(&self) -> RwLockReadGuard<'_, T> {
-        self.0.read_recursive()
     }
 
     /// Blocks until only this thread has the lock.

@@ -649,7 +649,7 @@ mod tests {
 
     fn change_for_ever(handover: &Handover) -> ! {
         let mut kept: Vec<HandoverRecord> = (0..100).map(|_| HandoverRecord::default()).collect();
-        for number in 0_u64.. {
+        for number in 0..=u64::MAX {
             let location = usize::try_from(number % 100).unwrap_or_default();
             let length = usize::try_from(number % 37).unwrap_or_default();
             let content = (number, vec![number; length]);

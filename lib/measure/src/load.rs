@@ -26,8 +26,8 @@ impl Payloads {
         let mut random = Random::new(env);
         let large = (0..LARGE_PAYLOADS).map(|_| {
             let mut buf = pool.allocate(LARGE_BYTES as usize);
-            for word in buf.chunks_exact_mut(8) {
-                word.copy_from_slice(&random.next().to_le_bytes());
+            for word in buf.as_chunks_mut().0 {
+                *word = random.next().to_le_bytes();
             }
             buf.freeze()
         });

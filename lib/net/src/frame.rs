@@ -284,8 +284,10 @@ impl BulkTable {
             });
         }
         let mut entries = bytes[header.body_length as usize..]
-            .chunks_exact(RemoteBuf::ENCODED_LENGTH)
-            .map(|entry| RemoteBuf::decode(take(entry, 0)));
+            .as_chunks()
+            .0
+            .iter()
+            .map(|entry| RemoteBuf::decode(*entry));
         let sources: Vec<_> = entries
             .by_ref()
             .take(usize::from(header.source_count))

@@ -76,7 +76,7 @@ async fn writes_until_killed() {
 
 async fn write_on(kv: Arc<dyn Kv>, writer: String) {
     let value = vec![b'x'; PADDING];
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         let name = format!("{writer}-{number}");
         let mut txn = kv.begin();
         txn.set(format!("a/{name}").as_bytes(), &value);

@@ -110,7 +110,7 @@ async fn a_logged_store_conforms_and_its_log_makes_an_equal_cache() {
     assert!(matches!(read().await, Err(KvError::Unavailable { .. })));
     commits.set_valid_until(env.now() + Duration::from_secs(3600));
     let logging = async {
-        for position in 0_u64.. {
+        for position in 0..=u64::MAX {
             let (batch, position) = (commits.next().await, position.to_le_bytes());
             follower
                 .as_cache()

@@ -19,7 +19,7 @@ impl RisingClock {
         let next = |last| if now < last { last + 1 } else { now };
         let last = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
                 Some(next(last))
             });
         next(last.unwrap_or_default())

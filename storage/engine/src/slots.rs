@@ -84,7 +84,7 @@ impl Slot {
         assert!(from <= to && to <= self.bytes(), "claim {from}..{to}");
         let claim = |claimed| (claimed <= from).then_some(to);
         self.high_water
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, claim)
             .is_ok()
     }
 

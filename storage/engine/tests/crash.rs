@@ -463,7 +463,7 @@ fn state_found_after_a_kill_survives_a_power_failure() {
                 let disk = disk.kill(&env, power.clone());
                 let life = async {
                     let engine = disk.open(&env, slot_config()).await;
-                    for version in 1.. {
+                    for version in 1..=u32::MAX {
                         let content = pattern(u64::from(version), 9000);
                         put(&engine, key(0), version, 0, &content).await;
                     }

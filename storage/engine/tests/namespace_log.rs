@@ -277,7 +277,7 @@ async fn small_appends_survive_a_loss_of_power_at_any_step() {
         chunk.disk = chunk.disk.crash(&env, power.clone());
         let appends = async {
             chunk.engine = chunk.disk.open(&env, config()).await;
-            for version in chunk.version + 1.. {
+            for version in chunk.version + 1..=u32::MAX {
                 let bytes = pattern(version.into(), 1 + version % 97);
                 sent.extend(&bytes);
                 put(

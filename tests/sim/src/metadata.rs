@@ -68,7 +68,7 @@ impl Metadata {
             context,
             count,
             data,
-            Some(database).filter(|_| count > 1),
+            (count > 1).then_some(database),
             mark_ms,
         )
     }

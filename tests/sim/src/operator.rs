@@ -77,9 +77,7 @@ pub(crate) fn start(world: &World) -> Task<()> {
                 4 => Ok(Goal::Rebalance),
                 5..9 => Err(JobChange::Undrain(scope)),
                 9 => Err(JobChange::Cancel(last)),
-                10 => Err(JobChange::Pause(
-                    Some(last).filter(|_| env.random_below(2) == 0),
-                )),
+                10 => Err(JobChange::Pause((env.random_below(2) == 0).then_some(last))),
                 11 | 12 => Err(JobChange::Resume(None)),
                 _ => Err(JobChange::Maintain { node, seconds: 5 }),
             };

@@ -387,8 +387,7 @@ impl Request<'_> {
         let (shared, mut attempts) = (self.shared, self.attempts.lock());
         let (now, mut measured) = (shared.env.now(), None);
         let took = now.saturating_duration_since(self.sent);
-        let mut checked =
-            SmallVec::<_, 1>::with_capacity(reply.results.len().min(attempts.len()));
+        let mut checked = SmallVec::<_, 1>::with_capacity(reply.results.len().min(attempts.len()));
         for (index, result) in reply.results.into_iter().enumerate() {
             let place = place(&reply.parts, index);
             let Some(mut attempt) = attempts.get_mut(place).and_then(Option::take) else {

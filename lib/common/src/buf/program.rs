@@ -371,10 +371,7 @@ impl ProgramBuf {
         &self,
         parts: impl IntoIterator<Item = (Loan, Option<RegisteredBuf>)>,
     ) -> bool {
-        let (mut start, mut whole) = (
-            0,
-            Some(Checksum::default()).filter(|_| !self.0.memory.is_sealed),
-        );
+        let (mut start, mut whole) = (0, (!self.0.memory.is_sealed).then(Checksum::default));
         for (loan, buf) in parts {
             let (length, mut checksum) = (loan.0.len(), loan.unverified());
             if loan.was_damaged() {
@@ -507,7 +504,7 @@ impl ProgramBuf {
     /// then it must not get the range.
     pub fn give_to_device(&self, shut_out: ShutOut) -> bool {
         let mut state = self.0.state.lock();
-        state.device = Some(shut_out).filter(|_| !state.has_ended);
+        state.device = (!state.has_ended).then_some(shut_out);
         !state.has_ended
     }
 

@@ -96,9 +96,9 @@ impl CompletionQueue {
     /// some of them.
     pub(crate) fn reserve(&self, entries: u32) -> Result<(), Error> {
         let reserve = |free: u32| free.checked_sub(entries);
-        let reserved =
-            self.free_entries
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve);
+        let reserved = self
+            .free_entries
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, reserve);
         reserved.map(|_| ()).map_err(|_| Error::InvalidOption {
             option: "entries",
             reason: "the completion queue has too few entries for the requests of its queue pairs",

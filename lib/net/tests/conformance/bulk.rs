@@ -349,7 +349,7 @@ impl Watch for Allows {
     fn run(&self, access: &mut dyn FnMut()) {
         if self
             .0
-            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .try_update(Relaxed, Relaxed, |left| left.checked_sub(1))
             .is_ok()
         {
             access();

@@ -56,7 +56,7 @@ pub fn check_stop(
             .filter(|chain| is_meant(chain))
             .map(|chain| chain.id.to_string())
             .collect();
-        Some(ids.join(", ")).filter(|_| !ids.is_empty())
+        (!ids.is_empty()).then(|| ids.join(", "))
     };
     if let Some(chains) = named(&|chain| remaining(chain) == 0) {
         return Err(format!(

@@ -47,7 +47,7 @@ pub enum DecodeError {
 pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL_BYTES);
     bytes.extend(T::VERSION.to_le_bytes());
-append_body(bytes, value)
+    append_body(bytes, value)
 }
 
 /// Decodes the output of `encode`.

@@ -124,8 +124,7 @@ impl Extensions {
     pub const NONE: Self = Self(None);
 
     fn of(entries: Entries) -> Result<Self, TooLarge> {
-        let size =
-            postcard::serialized_size(&entries);
+        let size = postcard::serialized_size(&entries);
         if size.is_ok_and(|size| size <= BYTES_MAX) {
             Ok(Self((!entries.is_empty()).then(|| Arc::new(entries))))
         } else {

@@ -116,8 +116,8 @@ impl Keeper {
         );
         let merged = || {
             let range = merging::choose(&layers, most, percent)?;
-            let layout = Some(layout.clone())
-                .filter(|_| !merging::is_hidden_by_first(&layers[range.clone()]));
+            let layout =
+                (!merging::is_hidden_by_first(&layers[range.clone()])).then(|| layout.clone());
             Some(Plan {
                 range,
                 layout,

@@ -384,13 +384,13 @@ fn a_cancel_undoes_copies_and_finishes_handovers() {
 /// Checks protocol OP10 and OP19.
 #[test]
 fn lost_replicas_are_restored_after_their_time_unless_something_speaks_against_it() {
-    let heals = |replicas, dead: &[u32], minutes, maintenance| {
+    let heals = |replicas, dead: &[u32], minutes, maintenance: bool| {
         let mut model = Model::new(6, 1, 0).with_chains(12, replicas);
         model.age = MINUTE * minutes;
         model
             .facts
             .maintenance
-            .extend(Some((NodeId(1), MINUTE)).filter(|_| maintenance));
+            .extend(maintenance.then_some((NodeId(1), MINUTE)));
         dead.iter().for_each(|node| model.kill(*node));
         model.run();
         model.is_complete()

@@ -349,7 +349,7 @@ fn begin(cluster: &mut Cluster, job: JobId, old: TargetId, to: Location) -> Resu
         drop_target(cluster, old)?;
     }
     let new = add_target(cluster, chain, to)?.target;
-    let old_one = Some(old).filter(|_| !stays_on_node);
+    let old_one = (!stays_on_node).then_some(old);
     if let Some(changed) = cluster.routing_mut().chains.get_mut(&chain) {
         // The new target gets the place of the old one, so that heads and sources stay even. The
         // version has just risen.
