@@ -10,14 +10,12 @@
 
 mod cuts;
 
-use rustc_hash::FxBuildHasher;
 use std::{
     hash::BuildHasher as _,
     pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-use types::id::InodeId;
 
 use common::{
     env::{Env, Instant, Mistake},
@@ -27,7 +25,9 @@ use common::{
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use handover::{Counter, Handover, monotonic_ns};
+use rustc_hash::FxBuildHasher;
 use types::{
+    id::InodeId,
     lease::{Fact, MARGIN, TERM},
     rpc::meta::{FollowReply, FollowRequest, StillOpen},
     status::Status,
@@ -87,6 +87,11 @@ impl Since {
             changes: u64::MAX,
             ..self
         }
+    }
+
+    /// Whether the server has allowed to cache the answer.
+    pub fn is_cacheable(self) -> bool {
+        self.is_cacheable
     }
 
     /// The same time for an answer that the server allows to cache.

@@ -14,7 +14,6 @@ use std::{
     },
     time::Duration,
 };
-use types::rpc::meta::{EPOCH, WriteBack};
 
 use bytes::Bytes;
 use common::{
@@ -32,9 +31,9 @@ use types::{
     rpc::{
         Caller, Rpc,
         meta::{
-            CapabilityRequest, Follow, FollowReply, FollowRequest, GetCapability,
+            CapabilityRequest, EPOCH, Follow, FollowReply, FollowRequest, GetCapability,
             GetLayerCapability, LayerCapabilityRequest, LockChange, SetLock, SetLockRequest,
-            ShareLayers,
+            ShareLayers, WriteBack,
         },
     },
     status::{Detail, Status, StatusCode},

@@ -38,6 +38,7 @@ use types::{
     user::Identity,
 };
 
+pub(crate) use self::{failed_lookups::FailedLookup, virtual_files::CHECKED_NODES};
 use self::{
     last_known::{Known, LastKnown},
     replaced::Repeating,
@@ -50,8 +51,6 @@ use crate::{
     options::{Checker, MountOptions},
     top::Top,
 };
-
-pub(crate) use self::{failed_lookups::FailedLookup, virtual_files::CHECKED_NODES};
 
 /// The default for large hosts. Each thread has a connection to each storage node.
 const RING_THREADS_MAX: usize = 8;

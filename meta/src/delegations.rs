@@ -2,12 +2,11 @@
 //!
 //! `batch` runs the entries of one request in one transaction, `ledger` has the epoch and its
 //! delegations meanwhile, and `changes` runs the ordinary operations. `refused` is the end of a
-//! file that was committed without its data, and `sweeper` removes what ended epochs have left.
+//! file that was committed without its data.
 //!
 //! `leases::delegations` makes all other requests wait for these logs.
 
 pub(crate) mod batch;
 mod changes;
-mod ledger;
+pub(crate) mod ledger;
 mod refused;
-pub(crate) mod sweeper;

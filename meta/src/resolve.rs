@@ -7,9 +7,8 @@
 pub(crate) mod view;
 
 use kv::{ReadMode, Reads, Transaction};
-use types::dentry::flaw_of_name;
 use types::{
-    dentry::{Dentry, NAME_LENGTH_MAX},
+    dentry::{Dentry, NAME_LENGTH_MAX, flaw_of_name},
     id::InodeId,
     inode::{FileKind, Inode},
     user::Identity,

@@ -4,7 +4,6 @@
 //! `settling`: until it has found that the store is the one that the cluster uses, requests are
 //! refused and the other tasks wait. At the end the store is closed last.
 
-use crate::delegations::sweeper::DelegationSweeper;
 use std::{path::Path, sync::Arc, time::Duration};
 
 use client::{StorageClient, StorageOptions};
@@ -32,6 +31,7 @@ use types::{
 
 use crate::{
     background::{
+        epochs::DelegationSweeper,
         gc::{Collector, CollectorTiming},
         level::LevelWatch,
         orphans::OrphanRemover,

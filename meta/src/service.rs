@@ -47,6 +47,7 @@ use types::{
     },
 };
 
+pub use self::routes::router;
 use self::{
     failures::Failures, inode_ids::InodeIds, lock_waits::LockWaits, rising_clock::RisingClock,
     truncate::Truncates,
@@ -69,8 +70,6 @@ use crate::{
         garbage::{Entry, Garbage},
     },
 };
-
-pub use self::routes::router;
 
 /// The result of an operation.
 struct Ran<T> {

@@ -6,7 +6,7 @@
 
 pub mod bootstrap;
 pub mod data_set;
-pub mod delegation;
+
 pub mod dentry;
 pub mod directory_times;
 pub mod filesets;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meta::{
     background::orphans::OrphanRemover,
-    store::delegation::{Epoch, EpochState, Holder, Holding, Holdings},
+    store::server::delegation::{Epoch, EpochState, Holder, Holding, Holdings},
 };
 use types::{
     codec,

@@ -5,7 +5,6 @@
 //! device of the mount. The holder ends the serving process and starts the new program, as after a
 //! crash.
 
-use super::waiters::Waiter;
 use std::{
     fs::File,
     io,
@@ -30,6 +29,7 @@ use rustix::{
 };
 use tokio::sync::mpsc;
 
+use super::waiters::Waiter;
 use crate::out;
 
 /// A request to run another program.

@@ -28,12 +28,11 @@ use common::{collect::shrink_sparse, sync::Mutex};
 use handover::Handover;
 use types::{dentry::Name, id::InodeId, inode::Inode, lease::Fact};
 
+pub(crate) use self::names::{LISTED_MAX, Names};
 use self::{
     inode::{Attributes, InodeState},
     record::SharedState,
 };
-
-pub(crate) use self::names::{LISTED_MAX, Names};
 pub use self::{
     names::NameCache,
     tenant::{Scope, Tenant},

@@ -2,7 +2,7 @@
 //!
 //! - **Flush**, for each close(2) of a descriptor: waits until the chains have the data and the
 //!   metadata server has the length. **So a file that was closed without an error is stored.**
-//!   Only a file that other hosts cannot see yet is stored later (`delegations`).
+//!   Only a file that other hosts cannot see yet is stored later (`deferred`).
 //! - **Release**, after the last use of a handle: ends its session in the background (`sessions`).
 //!   Until then a program can write through a duplicate, a child, a mapping or a ring, so a release
 //!   first stores such writes.
@@ -13,7 +13,6 @@ mod sessions;
 mod unfinished;
 mod upgrade;
 
-use crate::delegations::Deferring;
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -30,6 +29,7 @@ use types::{
 use crate::{
     cache::inode::{InodeState, Phase},
     context::Context,
+    deferred::Deferring,
     locks::Locks,
     operation,
     reports::Reports,

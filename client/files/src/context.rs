@@ -2,9 +2,9 @@
 //! of open files and handles.
 
 pub(crate) mod layers;
+mod ordering;
 pub(crate) mod requests;
 
-use crate::delegations::Delegations;
 use std::{
     collections::BTreeSet,
     ops::Range,
@@ -40,6 +40,7 @@ use crate::{
         Cache,
         inode::{InodeState, Phase},
     },
+    delegations::Delegations,
     operation,
     page_cache::PageCache,
     tables::{

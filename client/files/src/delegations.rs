@@ -1,36 +1,24 @@
-//! Directory delegations (protocol DG1 to DG21): a mount that has a directory to itself answers
-//! changes from memory, and commits them in order and in batches.
+//! The write-back log of a mount, and its delegations (protocol DG1 to DG21). `deferred` fills and
+//! empties this log.
 //!
 //! **A deferred change is in the log and in the cache when its call returns.** The cache may forget
-//! it, so each request waits until the changes that concern it are committed (`order`).
+//! it, so each request waits until the changes that concern it are committed.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | `state` with `log`, `units`, `ids` | the pure state: entries, delegations, reserved ids |
-//! | `defer`, `private` | decide that a change succeeds, and append it |
-//! | `order` | makes requests, reads and writes wait for the log |
-//! | `sender` | stores the data of new files, and sends the batches |
-//! | `refused` | goes on with data that the chains have not taken in time |
-//! | `recovery` | saves the files of an epoch that has failed |
+//! | `order` | says what each request has to wait for; `context::ordering` does the waiting |
 //! | `records` | what the next process finds |
-//! | `status` | reports a fence and refused data to the managers |
 //!
 //! Locks, taken in this order: the state here, the table of open files, a buffer, the cache.
 
-mod defer;
 mod ids;
-mod log;
-mod order;
-mod private;
-mod records;
-mod recovery;
-mod refused;
-mod sender;
-mod state;
-mod status;
+pub(crate) mod log;
+pub(crate) mod order;
+pub(crate) mod records;
+pub(crate) mod state;
 mod units;
 
-use crate::ops::unwritten::Unwritten;
 use std::sync::atomic::{
     AtomicBool, AtomicU64,
     Ordering::{Acquire, Release},
@@ -42,14 +30,9 @@ use common::{
     sync::{Mutex, MutexGuard},
 };
 use tokio::sync::Notify;
-use types::{id::InodeId, lease::Unit, rpc::meta::LogEntry};
+use types::{id::InodeId, lease::Unit, rpc::meta::LogEntry, status::Status};
 
-pub(crate) use self::{
-    defer::{Deferring, Request},
-    order::{Order, Ordered},
-    sender::Sender,
-    status::StatusReports,
-};
+pub(crate) use self::order::{Order, Ordered};
 use self::{log::Entry, records::Records, state::State};
 
 /// The write-back log of a client, and its delegations.
@@ -58,24 +41,24 @@ pub(crate) struct Delegations {
     env: Env,
     leases: MetaLeases,
     state: Mutex<State>,
-    records: Records,
+    pub(crate) records: Records,
     /// Whether this client asks for delegations.
     is_enabled: AtomicBool,
     /// Nothing has to wait for the log. Reads and writes look at this without the lock.
-    is_idle: AtomicBool,
+    pub(crate) is_idle: AtomicBool,
     /// Handles with lower numbers cannot write (protocol DG21).
-    first_handle: AtomicU64,
+    pub(crate) first_handle: AtomicU64,
     /// Wakes the sender when it may have to take entries, and when it may have a batch.
-    may_take: Notify,
-    may_send: Notify,
+    pub(crate) may_take: Notify,
+    pub(crate) may_send: Notify,
     /// Notified when entries are committed, refused data is stored, or the mount is fenced.
-    progress: Notify,
+    pub(crate) progress: Notify,
     /// Notified when the cache was dropped, so that open files need leases again.
-    forgot: Notify,
+    pub(crate) forgot: Notify,
 }
 
 /// The locked state. When it is dropped, its new entries have records and the sender knows of them.
-struct Locked<'a> {
+pub(crate) struct Locked<'a> {
     of: &'a Delegations,
     state: MutexGuard<'a, State>,
 }
@@ -96,7 +79,7 @@ impl std::ops::DerefMut for Locked<'_> {
 
 impl Locked<'_> {
     /// Makes the records of the entries that have none yet. The last one belongs to `origin`.
-    fn keep_new(&mut self, origin: u64) -> Option<&Entry> {
+    pub(crate) fn keep_new(&mut self, origin: u64) -> Option<&Entry> {
         let (records, mut last) = (&self.of.records, None);
         for entry in self.state.log.new_entries() {
             let origin = if matches!(entry.content, LogEntry::Change(_)) {
@@ -148,7 +131,7 @@ impl Delegations {
         }
     }
 
-    fn lock(&self) -> Locked<'_> {
+    pub(crate) fn lock(&self) -> Locked<'_> {
         Locked {
             of: self,
             state: self.state.lock(),
@@ -160,7 +143,7 @@ impl Delegations {
         self.is_enabled.store(is_enabled, Release);
     }
 
-    fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.is_enabled.load(Acquire)
     }
 
@@ -190,9 +173,9 @@ impl Delegations {
     }
 
     /// Lets programs make changes again, but not through handles below `first_handle`
-    /// (protocol DG21). Returns what was discarded. It is not lost yet while files have to be
-    /// saved, and then the fence stays.
-    pub(crate) fn lift_fence(&self, first_handle: u64) -> Option<Unwritten> {
+    /// (protocol DG21). Returns the cause of the fence, and whether all files are saved. Otherwise
+    /// the fence stays.
+    pub(crate) fn lift_fence(&self, first_handle: u64) -> Option<(Status, bool)> {
         let mut state = self.lock();
         let (status, is_saved) = (state.fence.as_ref()?.cause(), state.log.is_empty());
         if is_saved {
@@ -200,7 +183,7 @@ impl Delegations {
             self.records.lift_fence(first_handle);
             self.first_handle.store(first_handle, Release);
         }
-        Some(Unwritten::of_log(status, is_saved))
+        Some((status, is_saved))
     }
 }
 

@@ -46,6 +46,7 @@
 mod cache;
 mod close;
 mod context;
+mod deferred;
 mod delegations;
 mod errno;
 mod locks;
@@ -68,6 +69,7 @@ use std::{
     time::Duration,
 };
 
+pub use client::{Asker, Departures, Requester};
 use client::{Client, ClientOptions, MetaClient, MetaLeases, Origin};
 use common::{buf::BufPool, env::Env, worker::Workers};
 use discovery::ClusterConfig;
@@ -80,14 +82,6 @@ use types::{
     status::Status,
     timeouts::SEND_LIMIT,
 };
-
-use self::{locks::upkeep::UnusedRights, workers::Reporter};
-use crate::{
-    context::{Context, EndOnDrop},
-    parts::Parts,
-};
-
-pub use client::{Asker, Departures, Requester};
 
 pub use self::{
     cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
@@ -102,27 +96,30 @@ pub use self::{
         names::HeldOpen,
         paths::{LastName, Location},
         publish::{IfTaken, Publisher},
-        read::ranges::FileRange,
+        read::{
+            Landed, Read, ReadInto,
+            batch::{BatchRead, BatchResult, ReadBatch},
+            ranges::FileRange,
+        },
         seek::SeekTarget,
         unwritten::Unwritten,
     },
     page_cache::PageCache,
+    read::Freshness,
     tables::{
         budget::{Budget, Portion, Route},
         handles::{Access, HandleId},
+        read_ahead::ReadParts,
         under_way::WorkGuard,
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
         write_rings::{Barrier, WriteRings},
     },
     takeover::Resumed,
 };
-pub use self::{
-    ops::read::{
-        Landed, Read, ReadInto,
-        batch::{BatchRead, BatchResult, ReadBatch},
-    },
-    read::Freshness,
-    tables::read_ahead::ReadParts,
+use self::{locks::upkeep::UnusedRights, workers::Reporter};
+use crate::{
+    context::{Context, EndOnDrop},
+    parts::Parts,
 };
 
 /// The default number of operations of one user that run at the same time. It applies separately to
@@ -239,7 +236,7 @@ impl FileSystem {
         let reporter = Reporter::new(Arc::downgrade(&self.parts));
         let shutdown = self.parts.workers.0.signal();
         let _reporter = Workers::default().start(self.env(), shutdown.clone(), reporter);
-        let status = delegations::StatusReports::new(&self.ctx);
+        let status = deferred::StatusReports::new(&self.ctx);
         let _status = Workers::default().start(self.env(), shutdown.clone(), status);
         let rights = UnusedRights::new(Arc::downgrade(&self.parts.locks));
         let _rights = Workers::default().start(self.env(), shutdown, rights);
@@ -364,7 +361,11 @@ impl FileSystem {
     /// (protocol DG21). Handles that are open now never write again. If the result is not lost yet,
     /// files still have to be saved, and nothing has changed.
     pub fn lift_fence(&self) -> Option<Unwritten> {
-        self.ctx.delegations.lift_fence(self.ctx.handles.new_id().0)
+        let (cause, is_saved) = self
+            .ctx
+            .delegations
+            .lift_fence(self.ctx.handles.new_id().0)?;
+        Some(Unwritten::of_log(cause, is_saved))
     }
 
     /// Runs `work` as one operation: all its requests to servers share one time limit of 60 s, and

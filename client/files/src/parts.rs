@@ -1,11 +1,11 @@
 //! The parts of the file layer. Each one uses only those before it, and none knows `FileSystem`.
 
-use crate::delegations::{Deferring, Sender};
 use std::sync::{Arc, atomic::AtomicBool};
 
 use crate::{
     close::Closes,
     context::{Context, EndOnDrop},
+    deferred::{Deferring, Sender},
     locks::{Locks, requests::LockRequests},
     quotas::Quotas,
     read::{Reads, prefetch::Prefetch, usage::Usage},

@@ -5,7 +5,6 @@
 //! because a storage node may still run them. Then the data that was not sent goes into the buffer
 //! of this process. Only after that programs can use the file again.
 
-use crate::delegations::Sender;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
@@ -28,6 +27,7 @@ use crate::{
     cache::{edits::Edits, inode::InodeState, record::LengthRecord},
     close::Closes,
     context::Context,
+    deferred::Sender,
     locks::Locks,
     reports::Reports,
     tables::{

@@ -183,7 +183,7 @@ impl OrphanRemover {
                 // In the same transaction, because a file from the trash gets its inode back when
                 // it loses its reference.
                 if found.await?.is_none()
-                    && store::delegation::reserved_for(txn, *inode)
+                    && store::server::delegation::reserved_for(txn, *inode)
                         .await?
                         .is_none()
                     && references::holders(txn, *inode, ReadMode::Snapshot)

@@ -8,18 +8,19 @@ use std::{
     collections::BTreeSet,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
-use types::rpc::Caller;
 
 use common::sync::Mutex;
 use futures::future::BoxFuture;
 use kv::{AsKvError, ReadMode, Reads, Transaction};
-
 use types::{
     id::{InodeId, ROOT_INODE},
     inode::{CLOCKS_DIFFER_NS, FileKind, Inode},
     lease::{NEIGHBOURS, Unit},
     limit::LimitId,
-    rpc::meta::{Deferred, LogEntry, RUN_LENGTH, ReservedIds, WriteBackReply, WriteBackRequest},
+    rpc::{
+        Caller,
+        meta::{Deferred, LogEntry, RUN_LENGTH, ReservedIds, WriteBackReply, WriteBackRequest},
+    },
 };
 
 use super::{changes, ledger::Ledger};
@@ -33,9 +34,9 @@ use crate::{
     rules::grant::{self, Use},
     store::{
         self,
-        delegation::{self, EPOCHS, Epoch, EpochState},
         filesets::fileset,
         limit,
+        server::delegation::{self, EPOCHS, Epoch, EpochState},
     },
 };
 
@@ -344,7 +345,8 @@ async fn acquire(
     Ok(())
 }
 
-/// See protocol DG2.
+/// Whether a mount can decide by itself that a change of this inode succeeds, and may make one
+/// (protocol DG2).
 async fn may_delegate(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

@@ -37,9 +37,9 @@ const NOT_DEFERRABLE: MetaError = MetaError::InvalidArgument {
 /// Adds what a change reads in any case.
 pub(super) fn add_reads(deferred: &Deferred, reads: &mut Reads) {
     let Deferred { inode, change, .. } = deferred;
-    reads
-        .keys
-        .push(store::delegation::key(Unit::of_file(*inode).group()));
+    reads.keys.push(store::server::delegation::key(
+        Unit::of_file(*inode).group(),
+    ));
     for (directory, name) in change.added().into_iter().chain(change.removed()) {
         reads.keys.extend(resolve::keys_to_change(directory, name));
     }

@@ -16,8 +16,8 @@ use crate::{
     error::MetaError,
     store::{
         self,
-        delegation::{self, EPOCHS, Epoch, EpochState, Holder, Holdings},
         filesets::work::{self, Work},
+        server::delegation::{self, EPOCHS, Epoch, EpochState, Holder, Holdings},
     },
 };
 
@@ -34,15 +34,15 @@ const NOT_HELD: MetaError = MetaError::NotPermitted {
 
 /// The records of one epoch in a transaction.
 #[derive(Debug)]
-pub(super) struct Ledger {
-    pub(super) holder: Holder,
-    pub(super) epoch: Epoch,
+pub(crate) struct Ledger {
+    pub(crate) holder: Holder,
+    pub(crate) epoch: Epoch,
     groups: BTreeMap<u64, Holdings>,
     changed: BTreeSet<u64>,
 }
 
 impl Ledger {
-    pub(super) fn new(client: ClientId, epoch: Epoch) -> Self {
+    pub(crate) fn new(client: ClientId, epoch: Epoch) -> Self {
         Self {
             holder: Holder {
                 client,
@@ -54,7 +54,7 @@ impl Ledger {
         }
     }
 
-    pub(super) async fn holdings(
+    pub(crate) async fn holdings(
         &mut self,
         txn: &mut dyn Transaction,
         group: u64,
@@ -76,7 +76,7 @@ impl Ledger {
         self.holdings(txn, group).await
     }
 
-    pub(super) async fn holds(
+    pub(crate) async fn holds(
         &mut self,
         txn: &mut dyn Transaction,
         unit: Unit,
@@ -86,7 +86,7 @@ impl Ledger {
     }
 
     /// Refuses a change of a unit that the epoch does not have.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &mut self,
         txn: &mut dyn Transaction,
         unit: Unit,
@@ -96,12 +96,12 @@ impl Ledger {
 
     /// Whether the epoch may get another unit. The log of a mount can have as many again that are
     /// about to be returned.
-    pub(super) fn has_space(&self) -> bool {
+    pub(crate) fn has_space(&self) -> bool {
         self.epoch.unit_count < 2 * UNITS_MAX
     }
 
     /// Gives the epoch the unit of an inode. Returns false if another epoch has it.
-    pub(super) async fn add(
+    pub(crate) async fn add(
         &mut self,
         txn: &mut dyn Transaction,
         inode: &Inode,
@@ -128,7 +128,7 @@ impl Ledger {
 
     /// Ends a delegation of the epoch. Returns the unused ids that were reserved with it, also if
     /// it was revoked.
-    pub(super) async fn remove(
+    pub(crate) async fn remove(
         &mut self,
         txn: &mut dyn Transaction,
         unit: Unit,
@@ -152,12 +152,12 @@ impl Ledger {
     }
 
     /// Whether the epoch may get further ids.
-    pub(super) fn may_reserve(&self) -> bool {
+    pub(crate) fn may_reserve(&self) -> bool {
         self.has_space() && self.epoch.reserved.len() < RESERVED_MAX && !self.epoch.has_exceeded
     }
 
     /// Gives the epoch a group that was never used, for the entry with this number.
-    pub(super) async fn reserve(
+    pub(crate) async fn reserve(
         &mut self,
         txn: &mut dyn Transaction,
         number: u64,
@@ -173,7 +173,7 @@ impl Ledger {
     }
 
     /// Uses a reserved id. Returns the layout for a file with it.
-    pub(super) async fn use_id(
+    pub(crate) async fn use_id(
         &mut self,
         txn: &mut dyn Transaction,
         id: InodeId,
@@ -193,7 +193,7 @@ impl Ledger {
 
     /// Ends the epoch. Its other delegations do not count from now on, and the sweeper removes
     /// them. With `collected_ns`, the mount may have stored data for ids that it has not used.
-    pub(super) async fn end(
+    pub(crate) async fn end(
         &mut self,
         txn: &mut dyn Transaction,
         collected_ns: Option<u64>,
@@ -214,7 +214,7 @@ impl Ledger {
     }
 
     /// Writes what has changed.
-    pub(super) fn store(&self, txn: &mut dyn Transaction) {
+    pub(crate) fn store(&self, txn: &mut dyn Transaction) {
         for group in &self.changed {
             delegation::store(txn, *group, &self.groups[group]);
         }

@@ -17,10 +17,10 @@ use crate::{
         membership, policies,
         removal::{self, Removed},
     },
-    rules::permission,
+    operation::Context,
+    rules::{permission, permission::Ownership},
     store::{self, filesets::tasks::Task, garbage::Garbage},
 };
-use crate::{operation::Context, rules::permission::Ownership};
 
 /// The most names of an inode, as in ext4. A quota counts inodes, so this bounds the names in it.
 /// An inode of release 0.3.0 can have more, and then only gets no further ones.

@@ -19,11 +19,11 @@ use types::{
 };
 
 use super::{fill, freezer::needed_seal, membership, policies, settings};
-use crate::resolve::view;
 use crate::{
     error::MetaError,
     leases::Author,
     operation::Context,
+    resolve::view,
     service::Namespace,
     store::{
         self,

@@ -17,11 +17,12 @@ use super::{copies, membership, space};
 use crate::{
     error::{MetaError, Need},
     filesets::{
-        naming::{self, Naming, new_inode},
+        naming::{self, Naming, new_inode, unlinking},
         removal::{self, Removed},
     },
     operation::Context,
     resolve,
+    resolve::view,
     rules::{
         permission::{self, Ownership},
         schedule,
@@ -37,7 +38,6 @@ use crate::{
         },
     },
 };
-use crate::{filesets::naming::unlinking, resolve::view};
 
 /// The most snapshots with names of one fileset. Those of root count separately, so that no user
 /// can prevent them.

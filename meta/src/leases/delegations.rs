@@ -23,9 +23,10 @@ use types::{
 use super::{LeaseServer, recall::CHECK_EVERY};
 use crate::{
     error::MetaError,
-    store::{
+    store::server::{
         delegation::{self, EPOCHS, EpochState, Holder},
-        server::{leased, process::State},
+        leased,
+        process::State,
     },
 };
 

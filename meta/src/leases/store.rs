@@ -19,8 +19,6 @@ use std::{
     },
     time::Duration,
 };
-use types::rpc::Caller;
-use types::rpc::meta::EPOCH;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -35,7 +33,10 @@ use kv::{
 use smallvec::SmallVec;
 use types::{
     id::{ClientId, InodeId, ProcessId},
-    rpc::meta::{Changer, Ending, RecallWait},
+    rpc::{
+        Caller,
+        meta::{Changer, EPOCH, Ending, RecallWait},
+    },
 };
 
 use self::{changes::Changes, elsewhere::Elsewhere};

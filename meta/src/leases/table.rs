@@ -20,6 +20,7 @@ use types::{
     rpc::meta::{Away, FollowReply, FollowRequest},
 };
 
+pub(crate) use self::holders::Granted;
 use self::holders::LeaseHolder;
 use super::{
     busy::Busy,
@@ -30,8 +31,6 @@ use super::{
     writers::{TermId, Writers},
 };
 use crate::{config::LEASES_MAX, leases::Opened, store::server::leased::Home};
-
-pub(crate) use self::holders::Granted;
 
 /// When terms have run out, clients need this long to get new ones, and to ask for their open files
 /// (protocol LE5).

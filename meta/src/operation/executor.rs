@@ -7,7 +7,6 @@
 //! The loop knows an operation only as `dyn Attempt`. Otherwise it would be compiled for each of
 //! about ninety operations.
 
-use kv::AsKvError;
 use std::{
     pin::pin,
     sync::{
@@ -18,7 +17,7 @@ use std::{
 
 use common::{env::Instant, sync::Mutex, trace};
 use futures::future::BoxFuture;
-use kv::{Transaction, transact};
+use kv::{AsKvError, Transaction, transact};
 use types::{
     envelope::RequestFields,
     id::{ClientId, InodeId, RequestId, SessionId},

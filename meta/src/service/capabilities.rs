@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use common::env::Instant;
-use kv::Kv as _;
-use kv::{ReadMode, Transaction, transact};
+use kv::{Kv as _, ReadMode, Transaction, transact};
 use net::{Incoming, Router, capabilities::Limited};
 use types::{
     capability::{ATTACHED_MAX, Capability, Rights},
@@ -112,7 +111,8 @@ async fn get(
         return Ok(None);
     };
     let (caller, deadline, id) = (&incoming.caller, incoming.deadline, request.inode);
-    let reserved = store::delegation::reserved_for(&mut *namespace.kv.begin(), layer).await?;
+    let reserved =
+        store::server::delegation::reserved_for(&mut *namespace.kv.begin(), layer).await?;
     if reserved.is_some_and(|it| it.client == caller.client) {
         return issue(namespace, client, layer, NEW_FILE);
     }

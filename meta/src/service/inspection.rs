@@ -76,7 +76,9 @@ async fn is_gone(txn: &mut dyn Transaction, id: InodeId) -> Result<bool, MetaErr
         .await?
         .is_some_and(|it| !it.has_layers());
     Ok(!is_ordinary
-        && store::delegation::reserved_for(txn, id).await?.is_none()
+        && store::server::delegation::reserved_for(txn, id)
+            .await?
+            .is_none()
         && store::filesets::references::holders(txn, id, mode)
             .await?
             .is_empty()
@@ -89,7 +91,9 @@ async fn is_layer_used(txn: &mut dyn Transaction, id: InodeId) -> Result<bool, M
     Ok(!store::filesets::references::holders(txn, id, mode)
         .await?
         .is_empty()
-        || store::delegation::reserved_for(txn, id).await?.is_some()
+        || store::server::delegation::reserved_for(txn, id)
+            .await?
+            .is_some()
         || store::inode::load(txn, id, mode)
             .await?
             .is_some_and(|it| it.stack().has(id)))
@@ -165,7 +169,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::store::delegation::{self, Holder, Holdings};
+    use crate::store::server::delegation::{self, Holder, Holdings};
 
     #[tokio::test]
     async fn a_reserved_id_is_not_gone_but_a_skipped_one_is() {

@@ -2,7 +2,6 @@
 //! and the requests that operations send outside of their transactions.
 
 use std::{collections::BTreeMap, sync::Arc};
-use types::rpc::meta::RecallUnits;
 
 use common::env::{Instant, Mistake};
 use futures::future::join_all;
@@ -14,7 +13,8 @@ use types::{
     lease::Fact,
     limit::Amount,
     rpc::meta::{
-        Admit, AdmitRequest, Ask, AskRequest, Done, Ending, Reader, Recall, Tell, TellRequest,
+        Admit, AdmitRequest, Ask, AskRequest, Done, Ending, Reader, Recall, RecallUnits, Tell,
+        TellRequest,
     },
     status::{Status, StatusCode},
     timeouts::{META_ATTEMPT_LIMIT, OPERATION_LIMIT},

@@ -1,7 +1,6 @@
 //! Routes requests from the network to the operations.
 
 use std::sync::Arc;
-use types::rpc::meta::{ReadTree, RefusedData};
 
 use net::Router;
 use types::{
@@ -15,11 +14,11 @@ use types::{
         ListRemoved, ListSnapshots, ListTrash, ListUploaded, ListUploads, ListXattrs, Lookup,
         LookupAll, MakeNode, MarkLacking, Mkdir, NoteBackup, NoteUpload, NoteUses, Open,
         ProvideClone, ProvideTree, PruneDataSet, PruneObjects, Publish, PublishCopy, RaiseLimits,
-        ReadBackup, ReadDir, Reclaim, RecordTransfer, RemoveFileset, RemoveInnerTree,
-        RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve, RestoreSnapshot,
-        RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset, SetLayout,
-        SetQuota, SetUnfinished, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw, Unlink,
-        Unreserve,
+        ReadBackup, ReadDir, ReadTree, Reclaim, RecordTransfer, RefusedData, RemoveFileset,
+        RemoveInnerTree, RemoveSmallTree, RemoveSnapshot, RemoveTree, RemoveXattr, Rename, Reserve,
+        RestoreSnapshot, RestoreTrash, Rmdir, Run, SetAttr, SetCache, SetConversion, SetFileset,
+        SetLayout, SetQuota, SetUnfinished, SetXattr, ShareLayers, StatFs, Symlink, Sync, Thaw,
+        Unlink, Unreserve,
     },
     status::Status,
 };

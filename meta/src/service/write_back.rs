@@ -7,12 +7,14 @@ use common::{env::Instant, sync::Mutex};
 use futures::future::BoxFuture;
 use kv::{ReadMode, Transaction};
 use net::Router;
-use types::rpc::Caller;
 use types::{
     envelope::{ReplyFields, encode_reply},
     fileset::FilesetId,
     id::{ClientId, InodeId},
-    rpc::meta::{Changer, LOG_BATCH_MAX, LogEntry, WriteBack, WriteBackReply, WriteBackRequest},
+    rpc::{
+        Caller,
+        meta::{Changer, LOG_BATCH_MAX, LogEntry, WriteBack, WriteBackReply, WriteBackRequest},
+    },
 };
 
 use super::{Namespace, capabilities::NEW_FILE};

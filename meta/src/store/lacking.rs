@@ -6,9 +6,8 @@
 //! with the 8 bytes of `ReferenceHolder::copy`.
 
 use kv::{KeyRange, ReadMode, Transaction};
-use types::id::SessionId;
 use types::{
-    id::InodeId,
+    id::{InodeId, SessionId},
     inode::Inode,
     rpc::meta::{LackingReply, Loss},
 };

@@ -1,7 +1,5 @@
 //! Decodes any record of the store, for checks and backups, which read all of them.
 
-use super::delegation::{EPOCHS, GROUPS};
-use types::rpc::meta::ReservedIds;
 use types::{
     codec::DecodeError,
     data_set::DataSet,
@@ -10,7 +8,7 @@ use types::{
     id::InodeId,
     inode::Inode,
     limit::{Amount, LimitId},
-    rpc::meta::Loss,
+    rpc::meta::{Loss, ReservedIds},
     session::FileSession,
     upload::Upload,
 };
@@ -31,7 +29,11 @@ use super::{
     idempotency, inode, lacking,
     limit::{self, LimitMember},
     lock, object, printable, protected,
-    server::{counters, format, id_block, last_backup, leased, mark, process},
+    server::{
+        counters,
+        delegation::{EPOCHS, GROUPS},
+        format, id_block, last_backup, leased, mark, process,
+    },
     session::{self, unreported},
     split_inode_key, subdirectories, upload, xattr,
 };

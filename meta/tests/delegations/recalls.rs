@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use types::{
     lease::{TERM, Unit},
-    rpc::meta::{At, AttrChange, Create, CreateSnapshot, DeferredChange, LogEntry, Lookup},
+    rpc::meta::{
+        At, AttrChange, Create, CreateSnapshot, DeferredChange, FilesetChange, LogEntry, Lookup,
+        SetFileset,
+    },
     status::StatusCode,
     user::Identity,
 };
@@ -90,6 +93,14 @@ async fn a_snapshot_has_the_log_of_a_delegated_directory() {
         what: name.as_bytes().to_vec(),
     };
     let inner = world.mkdir(top, "inner").await;
+    let what = (FilesetChange::default(), "/top".to_owned());
+    world
+        .run::<SetFileset>(At {
+            directory: top,
+            what,
+        })
+        .await
+        .unwrap();
     world.run::<CreateSnapshot>(snapshot("old")).await.unwrap();
     let mut mount = Mount::new(&world, 1).await;
     let [file] = mount.begin(inner).await;

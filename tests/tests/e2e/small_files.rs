@@ -83,7 +83,6 @@ fn without_delegations_tar_waits_for_little_more_than_two_changes_for_each_file(
     tar("df", &cluster.mount());
 }
 
-/// See protocol LE15.
 #[test]
 fn a_walk_lists_many_directories_with_each_request_and_misses_no_change() {
     let cluster = Cluster::up(&["--storage", "1"]);
@@ -127,6 +126,9 @@ fn a_walk_lists_many_directories_with_each_request_and_misses_no_change() {
     assert_eq!(count_files(&fresh.path().join("tree")), 1000);
     let requests = served(&meta, &["read_dir", "read_tree"]) - before;
     assert!(requests < 40.0, "{requests} requests for 211 directories");
+    let unnamed = tempfile::tempfile_in(reader.path().join("tree/0/0"));
+    let _unnamed = unnamed.expect("a file without a name can be made");
+    assert_eq!(walk().0, 1000);
     for round in 0..20 {
         let directory = tree.join(format!("{}/{}", round / 2, round * 10));
         File::create_new(directory.join("new")).expect("a file can be made");

@@ -1,17 +1,15 @@
 //! What the names in directories lead to. With leases, the kernel asks for each name of a path
 //! again and again, and gets its answers from here.
 
-use common::env::Instant;
-use std::collections::BTreeMap;
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeMap, HashMap, hash_map::Entry},
     time::Duration,
 };
 
 use client::{MetaLeases, Since};
-use common::{collect::shrink_sparse, config::memory::scaled, sync::Mutex};
+use common::{collect::shrink_sparse, config::memory::scaled, env::Instant, sync::Mutex};
 use types::{
-    dentry::{NAME_LENGTH_MAX, Name},
+    dentry::{NAME_LENGTH_MAX, Name, flaw_of_name},
     fileset::SNAPSHOTS,
     id::InodeId,
     lease::Fact,
@@ -137,6 +135,10 @@ impl NameCache {
         inode: Option<InodeId>,
         since: Since,
     ) {
+        // A file without a name is created with an empty one.
+        if flaw_of_name(name).is_some() {
+            return;
+        }
         let mut names = self.names.lock();
         if names.count >= scaled(NAMES_MAX) {
             *names = Table::default();
@@ -361,7 +363,7 @@ impl NameCache {
                 let fact = Fact::Name(*id, name.to_vec());
                 let is_outdated = |since| self.leases.is_outdated(&fact, since);
                 // Without its entry, a valid listing would say that the name does not exist.
-                if is_outdated(*since) {
+                if is_outdated(*since) || !since.is_cacheable() {
                     !known.complete_since.is_none_or(is_outdated)
                 } else {
                     inode.is_some()

@@ -53,7 +53,8 @@ impl Cache {
     /// `directory`. The walk includes the directories above as long as `is_walked` says so.
     pub(crate) fn following(
         &self,
-        (directory, first): (InodeId, InodeId),
+        directory: InodeId,
+        first: InodeId,
         is_walked: impl Fn(InodeId) -> bool,
     ) -> impl Iterator<Item = InodeId> {
         let (mut above, mut next) = (Some((directory, first)), vec![first]);

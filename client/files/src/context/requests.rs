@@ -1,24 +1,27 @@
 //! Requests to the metadata servers, within the time limit of the present operation. Attributes in
 //! replies go into the cache.
 
-use crate::delegations::{Order, Ordered};
 use std::time::Duration;
-use types::rpc::Rpc;
-use types::status::Retry;
 
 use client::{MetaClient, Reply};
 use types::{
     id::InodeId,
     inode::Inode,
     rpc::{
+        Rpc,
         meta::{GetAttr, GetWriters, InodeRequest, Lookup, NameRequest},
         mover::{Task, TaskRequest},
     },
-    status::{Detail, Status, StatusCode},
+    status::{Detail, Retry, Status, StatusCode},
     user::Identity,
 };
 
-use crate::{context::Context, metrics, operation, tables::open_file::OpenFile};
+use crate::{
+    context::Context,
+    delegations::{Order, Ordered},
+    metrics, operation,
+    tables::open_file::OpenFile,
+};
 
 /// The pause between two attempts of a request that must be answered.
 const PAUSE: Duration = Duration::from_millis(50);

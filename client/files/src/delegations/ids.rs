@@ -29,7 +29,7 @@ struct Pool {
 
 /// The reserved ids of the present epoch.
 #[derive(Debug, Default)]
-pub(super) struct Ids {
+pub(crate) struct Ids {
     pools: Vec<Pool>,
     /// The files that have turned out to be small, and that no new one has followed.
     small_count: u32,
@@ -53,23 +53,23 @@ impl Ids {
     }
 
     /// Whether the mount should ask for another group.
-    pub(super) fn is_low(&mut self, layout: Option<&Layout>) -> bool {
+    pub(crate) fn is_low(&mut self, layout: Option<&Layout>) -> bool {
         let pool = self.pool(layout);
         let left: u64 = pool.groups.iter().map(|it| NEIGHBOURS - it.next).sum();
         left + NEIGHBOURS * (pool.asked.len() as u64) < WANTED
     }
 
-    pub(super) fn note_asked(&mut self, layout: Option<&Layout>, number: u64) {
+    pub(crate) fn note_asked(&mut self, layout: Option<&Layout>, number: u64) {
         self.pool(layout).asked.push(number);
     }
 
     /// The first entry that asks for ids.
-    pub(super) fn asked(&mut self, layout: Option<&Layout>) -> Option<u64> {
+    pub(crate) fn asked(&mut self, layout: Option<&Layout>) -> Option<u64> {
         self.pool(layout).asked.first().copied()
     }
 
     /// Takes the answer to the entry with this number.
-    pub(super) fn answer(&mut self, number: u64, ids: Option<&ReservedIds>) {
+    pub(crate) fn answer(&mut self, number: u64, ids: Option<&ReservedIds>) {
         if let Some(pool) = self.pools.iter_mut().find(|it| it.asked.contains(&number)) {
             pool.asked.retain(|it| *it != number);
             pool.groups.extend(ids.cloned());
@@ -77,7 +77,7 @@ impl Ids {
     }
 
     /// Uses the next id. With `is_usable`, it is for a file, whose layout has to pass this check.
-    pub(super) fn take(
+    pub(crate) fn take(
         &mut self,
         layout: Option<&Layout>,
         is_usable: Option<&dyn Fn(&Layout) -> bool>,
@@ -108,12 +108,12 @@ impl Ids {
     }
 
     /// Notes that a private file was closed.
-    pub(super) fn note_small(&mut self) {
+    pub(crate) fn note_small(&mut self) {
         self.small_count = SMALL_MAX.min(self.small_count + 1);
     }
 
     /// Uses no more ids of a group.
-    pub(super) fn remove(&mut self, group: u64) {
+    pub(crate) fn remove(&mut self, group: u64) {
         for pool in &mut self.pools {
             pool.groups.retain(|it| it.group != group);
         }

@@ -36,7 +36,7 @@ const REMEMBERED: usize = 16_384;
 
 /// How far an entry has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// A create whose file is open, and which is held back for a while.
     Open,
     Waiting,
@@ -47,43 +47,43 @@ pub(super) enum Stage {
 
 /// The content of a new file.
 #[derive(Debug)]
-pub(super) struct Data {
-    pub(super) inode: InodeId,
-    pub(super) layout: Layout,
-    pub(super) bytes: SharedBuf,
+pub(crate) struct Data {
+    pub(crate) inode: InodeId,
+    pub(crate) layout: Layout,
+    pub(crate) bytes: SharedBuf,
 }
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// Dropped before the data, which the next process may use as long as a record names it.
-    pub(super) kept: Option<Arc<HandoverRecord>>,
-    pub(super) number: u64,
-    pub(super) content: LogEntry,
+    pub(crate) kept: Option<Arc<HandoverRecord>>,
+    pub(crate) number: u64,
+    pub(crate) content: LogEntry,
     /// What a create carries. A new name of such a file has it too, because another host may remove
     /// the old name before the entry fails (protocol DG4).
-    pub(super) data: Option<Arc<Data>>,
-    pub(super) stage: Stage,
+    pub(crate) data: Option<Arc<Data>>,
+    pub(crate) stage: Stage,
     /// The chains have the data.
-    pub(super) is_stored: bool,
+    pub(crate) is_stored: bool,
     appended: Instant,
 }
 
 impl Entry {
-    pub(super) fn change(&self) -> Option<&Deferred> {
+    pub(crate) fn change(&self) -> Option<&Deferred> {
         match &self.content {
             LogEntry::Change(deferred) => Some(deferred),
             _ => None,
         }
     }
 
-    pub(super) fn file(&self) -> Option<&NewFile> {
+    pub(crate) fn file(&self) -> Option<&NewFile> {
         match &self.change()?.change {
             DeferredChange::Create(file) => Some(file),
             _ => None,
         }
     }
 
-    pub(super) fn file_mut(&mut self) -> Option<&mut NewFile> {
+    pub(crate) fn file_mut(&mut self) -> Option<&mut NewFile> {
         match &mut self.content {
             LogEntry::Change(deferred) => match &mut deferred.change {
                 DeferredChange::Create(file) => Some(file),
@@ -102,7 +102,7 @@ impl Entry {
 
 /// What an uncommitted entry does, if later changes depend on that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Pending {
+pub(crate) enum Pending {
     Create(InodeId),
     Link(InodeId),
     /// The hash of a name with its directory.
@@ -110,7 +110,7 @@ pub(super) enum Pending {
 }
 
 impl Pending {
-    pub(super) fn removal(directory: InodeId, name: &[u8]) -> Self {
+    pub(crate) fn removal(directory: InodeId, name: &[u8]) -> Self {
         Self::Removal(FxBuildHasher.hash_one((directory, name)))
     }
 
@@ -127,7 +127,7 @@ impl Pending {
 
 /// The entries that are not known to be committed, numbered without gaps.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(crate) struct Log {
     committed: u64,
     entries: VecDeque<Entry>,
     /// The number of the last entry that the sender has taken.
@@ -150,7 +150,7 @@ pub(super) struct Log {
 
 impl Log {
     /// An empty log whose next entry follows this number.
-    pub(super) fn after(committed: u64) -> Self {
+    pub(crate) fn after(committed: u64) -> Self {
         Self {
             committed,
             entries: VecDeque::new(),
@@ -167,20 +167,20 @@ impl Log {
         }
     }
 
-    pub(super) fn committed(&self) -> u64 {
+    pub(crate) fn committed(&self) -> u64 {
         self.committed
     }
 
     /// The number of the last entry.
-    pub(super) fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.committed + self.entries.len() as u64
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter()
     }
 
@@ -189,12 +189,12 @@ impl Log {
         usize::try_from(number.saturating_sub(self.committed)).expect("the log is in memory")
     }
 
-    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Entry> {
+    pub(crate) fn get_mut(&mut self, number: u64) -> Option<&mut Entry> {
         let index = self.index_after(number).checked_sub(1)?;
         self.entries.get_mut(index)
     }
 
-    pub(super) fn append(
+    pub(crate) fn append(
         &mut self,
         content: LogEntry,
         data: Option<Arc<Data>>,
@@ -228,7 +228,7 @@ impl Log {
     }
 
     /// The entries that were appended since the last call.
-    pub(super) fn new_entries(&mut self) -> impl Iterator<Item = &mut Entry> {
+    pub(crate) fn new_entries(&mut self) -> impl Iterator<Item = &mut Entry> {
         let first = self.index_after(self.recorded);
         self.recorded = self.last();
         self.entries
@@ -237,12 +237,12 @@ impl Log {
     }
 
     /// The number of the last uncommitted change.
-    pub(super) fn last_change(&self) -> Option<u64> {
+    pub(crate) fn last_change(&self) -> Option<u64> {
         Some(self.last_change).filter(|it| *it > self.committed)
     }
 
     /// The number of the last uncommitted change of an inode, or of a name in it.
-    pub(super) fn last_change_of(&self, inode: InodeId) -> Option<u64> {
+    pub(crate) fn last_change_of(&self, inode: InodeId) -> Option<u64> {
         self.changed
             .get(&inode)
             .copied()
@@ -250,28 +250,28 @@ impl Log {
     }
 
     /// Whether an entry behind this number may have changed an inode.
-    pub(super) fn has_changed_after(&self, inode: InodeId, number: u64) -> bool {
+    pub(crate) fn has_changed_after(&self, inode: InodeId, number: u64) -> bool {
         self.changed.get(&inode).copied().unwrap_or(self.forgotten) > number
     }
 
     /// The number of the last uncommitted entry that does this.
-    pub(super) fn pending(&self, what: Pending) -> Option<u64> {
+    pub(crate) fn pending(&self, what: Pending) -> Option<u64> {
         self.pending.get(&what).copied()
     }
 
     /// The uncommitted create of a file.
-    pub(super) fn create_of(&mut self, inode: InodeId) -> Option<&mut Entry> {
+    pub(crate) fn create_of(&mut self, inode: InodeId) -> Option<&mut Entry> {
         self.get_mut(self.pending(Pending::Create(inode))?)
     }
 
     /// The create of a file, unless the sender has taken it (protocol DG7).
-    pub(super) fn private(&mut self, inode: InodeId) -> Option<&mut Entry> {
+    pub(crate) fn private(&mut self, inode: InodeId) -> Option<&mut Entry> {
         self.create_of(inode)
             .filter(|it| matches!(it.stage, Stage::Open | Stage::Waiting))
     }
 
     /// Replaces the data of a private file.
-    pub(super) fn set_data(&mut self, data: Arc<Data>) -> Option<Arc<Data>> {
+    pub(crate) fn set_data(&mut self, data: Arc<Data>) -> Option<Arc<Data>> {
         self.bytes += data.bytes.len();
         let entry = self
             .private(data.inode)
@@ -282,7 +282,7 @@ impl Log {
     }
 
     /// Holds the create of a file back no longer.
-    pub(super) fn let_go(&mut self, inode: InodeId) {
+    pub(crate) fn let_go(&mut self, inode: InodeId) {
         let next = self.taken + 1;
         if let Some(entry) = self.private(inode).filter(|it| it.stage == Stage::Open) {
             entry.stage = Stage::Waiting;
@@ -291,7 +291,7 @@ impl Log {
     }
 
     /// Notes that something waits until the entry with this number is committed.
-    pub(super) fn hurry(&mut self, number: u64, now: Instant) {
+    pub(crate) fn hurry(&mut self, number: u64, now: Instant) {
         if number > self.taken {
             let (last, _) = self.awaited.get_or_insert((0, now));
             self.has_news |= number > *last;
@@ -300,7 +300,7 @@ impl Log {
     }
 
     /// The entry for which a new change has to wait, if the log is full or stuck.
-    pub(super) fn overflow(&self, now: Instant) -> Option<u64> {
+    pub(crate) fn overflow(&self, now: Instant) -> Option<u64> {
         let oldest = self.entries.front()?;
         let is_full = self.entries.len() >= ENTRIES_MAX
             || self.bytes >= common::config::memory::scaled(BYTES_MAX);
@@ -308,7 +308,7 @@ impl Log {
     }
 
     /// Returns and resets whether `due` may have become earlier.
-    pub(super) fn take_news(&mut self) -> bool {
+    pub(crate) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news)
     }
 
@@ -321,7 +321,7 @@ impl Log {
     }
 
     /// When the sender has to call `take`.
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(crate) fn due(&self) -> Option<Instant> {
         let index = self.index_after(self.taken);
         let (next, newest) = (self.entries.get(index)?, self.entries.back()?);
         let is_urgent = self.awaited.is_some() || self.entries.len() - index >= LOG_BATCH_MAX;
@@ -337,7 +337,7 @@ impl Log {
 
     /// Takes entries in their order, up to a create that is held back. Returns the creates whose
     /// data has to be stored before `ready` is called.
-    pub(super) fn take(&mut self, now: Instant) -> Vec<&Entry> {
+    pub(crate) fn take(&mut self, now: Instant) -> Vec<&Entry> {
         let first = self.index_after(self.taken);
         assert!(
             first == 0 || self.entries[first - 1].stage == Stage::Ready,
@@ -356,7 +356,7 @@ impl Log {
     }
 
     /// The data of the taken entries is stored, or they say that it is refused.
-    pub(super) fn ready(&mut self) {
+    pub(crate) fn ready(&mut self) {
         let taken = self.index_after(self.taken);
         for entry in self
             .entries
@@ -374,7 +374,7 @@ impl Log {
     }
 
     /// The entries of the next batch. The first one follows the last committed one.
-    pub(super) fn batch(&self, may_end: bool) -> Vec<LogEntry> {
+    pub(crate) fn batch(&self, may_end: bool) -> Vec<LogEntry> {
         let mut reserves = 0;
         let ready = self.entries.iter().take(LOG_BATCH_MAX).take_while(|it| {
             reserves += usize::from(matches!(it.content, LogEntry::Reserve(_)));
@@ -386,7 +386,7 @@ impl Log {
     }
 
     /// Removes the entries up to this number, because they are committed or given up.
-    pub(super) fn remove_through(&mut self, number: u64) -> Vec<Entry> {
+    pub(crate) fn remove_through(&mut self, number: u64) -> Vec<Entry> {
         let count = self.index_after(number).min(self.entries.len());
         let removed = Vec::from_iter(self.entries.drain(..count));
         self.committed = self.committed.max(number);

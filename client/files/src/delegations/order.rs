@@ -4,8 +4,7 @@
 //! committed.** A request that only reads waits for the changes of its inodes. Each method has to
 //! say here which kind it is, or it cannot be sent.
 
-use std::collections::BTreeSet;
-use std::{pin::pin, sync::atomic::Ordering::Acquire};
+use std::{collections::BTreeSet, sync::atomic::Ordering::Acquire};
 
 use client::Since;
 use types::{
@@ -21,11 +20,7 @@ use super::{
     records::FENCED,
     state::{Fence, State},
 };
-use crate::{
-    context::{Context, disconnected},
-    operation,
-    tables::handles::HandleId,
-};
+use crate::tables::handles::HandleId;
 
 /// What a request waits for, and whether it passes the delegations of its own mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,13 +113,13 @@ ordered! {
 /// A request that has waited for the log.
 #[derive(Debug)]
 pub(crate) struct Passed<'a> {
-    delegations: &'a Delegations,
+    pub(crate) delegations: &'a Delegations,
     /// The epoch that it names.
     pub(crate) epoch: Option<u64>,
     /// Set if the log had changes: the time, the last committed entry and the last change.
-    behind: Option<(Since, u64, u64)>,
+    pub(crate) behind: Option<(Since, u64, u64)>,
     /// It is a change with an epoch, and its outcome is not known yet.
-    is_open: bool,
+    pub(crate) is_open: bool,
 }
 
 impl Passed<'_> {
@@ -165,7 +160,7 @@ impl Drop for Passed<'_> {
 
 impl Fence {
     /// What has happened, for people.
-    pub(super) fn cause(&self) -> Status {
+    pub(crate) fn cause(&self) -> Status {
         let saved = match self.saved_in.join(", ") {
             none if none.is_empty() => none,
             paths => format!("; their files are saved in {paths}"),
@@ -178,7 +173,7 @@ impl Fence {
     }
 
     /// The error of each change.
-    pub(super) fn error(&self) -> Status {
+    pub(crate) fn error(&self) -> Status {
         let mut status = self.cause();
         status.message += "; it makes no more changes until you have ended the affected jobs and run `penstock mount --replace`";
         status
@@ -186,12 +181,12 @@ impl Fence {
 }
 
 impl State {
-    fn check_fence(&self) -> Result<(), Status> {
+    pub(crate) fn check_fence(&self) -> Result<(), Status> {
         self.fence.as_ref().map_or(Ok(()), |it| Err(it.error()))
     }
 
     /// Whether the refused data of these files is stored.
-    fn has_stored(&self, file: Option<InodeId>) -> Result<bool, Status> {
+    pub(crate) fn has_stored(&self, file: Option<InodeId>) -> Result<bool, Status> {
         let mut refused = self
             .refused
             .iter()
@@ -244,133 +239,5 @@ impl Delegations {
     /// The error of all changes, if the mount is fenced.
     pub(crate) fn fence(&self) -> Option<Status> {
         self.lock().check_fence().err()
-    }
-}
-
-impl Context {
-    /// Waits until `is_done` holds for the state, as long as the operation may.
-    pub(super) async fn until_log(
-        &self,
-        is_done: impl Fn(&mut State) -> Result<bool, Status>,
-    ) -> Result<(), Status> {
-        let (delegations, mut ended) = (&self.delegations, self.connection.0.signal());
-        let waiting = async {
-            loop {
-                let progress = pin!(delegations.progress.notified());
-                if is_done(&mut delegations.lock())? {
-                    return Ok(());
-                }
-                self.check_connected()?;
-                tokio::select! {
-                    biased;
-                    () = progress => {}
-                    () = ended.wait() => return Err(disconnected()),
-                }
-            }
-        };
-        let _step = common::trace::step("write-back log", common::trace::Subject::None);
-        operation::wait(self.env(), Box::pin(waiting))
-            .await?
-            .map_err(Status::refused)
-    }
-
-    /// Waits until the entry with this number is committed, or the mount is fenced.
-    pub(crate) async fn until_committed(&self, number: u64) -> Result<(), Status> {
-        crate::metrics::awaited(meta::WriteBack::NAME);
-        self.delegations.lock().log.hurry(number, self.env().now());
-        self.until_log(|it| Ok(it.log.committed() >= number || it.fence.is_some()))
-            .await
-    }
-
-    /// Waits until a request may be sent.
-    ///
-    /// # Errors
-    /// `DataLost` for a change on a fenced mount; `DeadlineExceeded`.
-    pub(crate) async fn pass(&self, order: Order) -> Result<Passed<'_>, Status> {
-        let delegations = &self.delegations;
-        let mut passed = Passed {
-            delegations,
-            epoch: None,
-            behind: None,
-            is_open: false,
-        };
-        let is_read = matches!(order, Order::Free | Order::Read(_));
-        if order == Order::Free || delegations.is_idle() && !delegations.is_enabled() {
-            return Ok(passed);
-        }
-        let awaited = {
-            // Under the lock, so that the reply is older than each later change.
-            let (mut state, since) = (delegations.lock(), self.leases().asks());
-            let last = state.log.last_change().filter(|_| state.fence.is_none());
-            passed.behind = Some((since, state.log.committed(), last.unwrap_or(0)));
-            match order {
-                Order::Read(inode) | Order::Session(inode) => {
-                    state.log.let_go(inode);
-                    last.and(state.log.last_change_of(inode))
-                }
-                Order::Report(inode) | Order::Change(inode) => {
-                    state.log.let_go(inode);
-                    last
-                }
-                Order::Free | Order::Recalling => last,
-            }
-        };
-        if let Some(number) = awaited {
-            Box::pin(self.until_committed(number)).await?;
-        }
-        if !is_read {
-            let state = delegations.lock();
-            if matches!(order, Order::Change(_) | Order::Recalling) {
-                state.check_fence()?;
-            }
-            passed.epoch = (order != Order::Recalling).then(|| state.epoch());
-            passed.is_open = matches!(order, Order::Change(_));
-        }
-        Ok(passed)
-    }
-
-    /// Waits until data of a file may be sent to the chains.
-    pub(crate) async fn until_writable(&self, file: InodeId) -> Result<(), Status> {
-        if !self.delegations.is_idle() {
-            Box::pin(self.pass(Order::Change(file)))
-                .await?
-                .note_outcome();
-            Box::pin(self.until_log(|it| it.has_stored(Some(file)))).await?;
-        }
-        Ok(())
-    }
-
-    /// Waits until the chains have all data of a file that no buffer has.
-    pub(crate) async fn until_readable(&self, file: InodeId) -> Result<(), Status> {
-        if self.delegations.has_data_of(file) {
-            Box::pin(self.pass(Order::Read(file))).await?;
-            Box::pin(self.until_log(|it| it.has_stored(Some(file)))).await?;
-        }
-        Ok(())
-    }
-
-    /// Waits until all changes so far are durable, for an fsync of this inode (protocol DG10).
-    pub(crate) async fn until_durable(&self, inode: InodeId) -> Result<(), Status> {
-        self.delegations.note_durable(inode);
-        if !self.delegations.is_idle() {
-            Box::pin(self.pass(Order::Change(inode)))
-                .await?
-                .note_outcome();
-            Box::pin(self.until_log(|it| it.has_stored(None))).await?;
-        }
-        Ok(())
-    }
-
-    /// Commits the log, and ends its epoch, because the client ends.
-    pub(crate) async fn end_log(&self) {
-        self.delegations.enable(false);
-        self.delegations.lock().end_at_once(self.env().now());
-        self.delegations.may_send.notify_one();
-        if let Err(status) = self
-            .until_log(|it| Ok(!it.has_begun() && it.refused.is_empty()))
-            .await
-        {
-            tracing::warn!(%status, "the write-back log is not committed");
-        }
     }
 }

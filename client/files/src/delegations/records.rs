@@ -17,7 +17,7 @@ use super::{
 /// In the record of the epoch: the number of the last committed entry.
 const COMMITTED: Field<u64> = Field::FIRST;
 /// The first handle that can write on a fenced mount.
-pub(super) const FENCED: u64 = u64::MAX;
+pub(crate) const FENCED: u64 = u64::MAX;
 
 /// In the record of a create: what has happened to it since the record was made.
 const FLAGS: Field<u64> = Field::FIRST;
@@ -47,7 +47,7 @@ struct EntryRecord<C, L> {
 
 /// Keeps the records of the log.
 #[derive(Debug)]
-pub(super) struct Records {
+pub(crate) struct Records {
     handover: Handover,
     epoch: Mutex<(EpochRecord, HandoverRecord)>,
     /// A previous process has served the mount.
@@ -55,7 +55,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) fn new(handover: &Handover) -> Self {
+    pub(crate) fn new(handover: &Handover) -> Self {
         let found = handover.found::<EpochRecord>(Kind::Epoch).pop().map(
             |Found {
                  mut content, kept, ..
@@ -80,7 +80,7 @@ impl Records {
         *kept = self.handover.keep_instead(Kind::Epoch, content, kept);
     }
 
-    pub(super) fn first_handle(&self) -> u64 {
+    pub(crate) fn first_handle(&self) -> u64 {
         let (content, _) = &*self.epoch.lock();
         content
             .fence
@@ -89,26 +89,26 @@ impl Records {
     }
 
     /// To be called before committed entries are dropped.
-    pub(super) fn note_committed(&self, number: u64) {
+    pub(crate) fn note_committed(&self, number: u64) {
         let (content, kept) = &mut *self.epoch.lock();
         content.committed = content.committed.max(number);
         kept.set(COMMITTED, content.committed);
     }
 
     /// To be called when an epoch has ended or failed.
-    pub(super) fn note_epoch(&self, state: &State) {
+    pub(crate) fn note_epoch(&self, state: &State) {
         self.change_epoch(|it| {
             (it.id, it.committed) = (state.epoch(), state.log.committed());
             it.fence = state.fence.clone().map(|it| (it.reason, it.saved_in));
         });
     }
 
-    pub(super) fn lift_fence(&self, first_handle: u64) {
+    pub(crate) fn lift_fence(&self, first_handle: u64) {
         self.change_epoch(|it| (it.first_handle, it.fence) = (first_handle, None));
     }
 
     /// Makes a record of an entry, instead of the one that it has.
-    pub(super) fn keep(&self, entry: &mut Entry, origin: u64) {
+    pub(crate) fn keep(&self, entry: &mut Entry, origin: u64) {
         if !self.handover.is_kept() {
             return;
         }
@@ -136,7 +136,7 @@ impl Records {
     }
 
     /// The state of the previous process, whose epoch ends.
-    pub(super) fn resume(&self, client: &Client) -> State {
+    pub(crate) fn resume(&self, client: &Client) -> State {
         let (epoch, now) = (self.epoch.lock().0.clone(), client.env.now());
         let mut state = State::new(epoch.committed, now);
         state.fence = epoch
@@ -240,7 +240,7 @@ fn flags(entry: &Entry) -> u64 {
 }
 
 /// Updates the record of a create after its release, or after its data was stored or refused.
-pub(super) fn note_flags(entry: &Entry) {
+pub(crate) fn note_flags(entry: &Entry) {
     if let Some(kept) = &entry.kept {
         kept.set(FLAGS, flags(entry));
     }

@@ -36,40 +36,40 @@ enum Phase {
 
 /// Why the mount makes no more changes (protocol DG21).
 #[derive(Clone, Debug, Default)]
-pub(super) struct Fence {
-    pub(super) reason: String,
+pub(crate) struct Fence {
+    pub(crate) reason: String,
     /// The recovery directories so far.
-    pub(super) saved_in: Vec<String>,
+    pub(crate) saved_in: Vec<String>,
 }
 
 /// All that belongs to the log, under one lock.
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) log: Log,
-    pub(super) units: Units,
-    pub(super) ids: Ids,
+pub(crate) struct State {
+    pub(crate) log: Log,
+    pub(crate) units: Units,
+    pub(crate) ids: Ids,
     /// The id of the epoch, which is the number of its first entry.
     epoch: u64,
     phase: Phase,
     paused_until: Option<Instant>,
     /// When idle units are returned next.
     next_look: Instant,
-    pub(super) fence: Option<Fence>,
+    pub(crate) fence: Option<Fence>,
     /// The files whose data is refused, with the last refusal if there was one (protocol DG15).
-    pub(super) refused: BTreeMap<InodeId, Option<Status>>,
+    pub(crate) refused: BTreeMap<InodeId, Option<Status>>,
     /// The changes of the previous process, by the requests of the kernel that have made them.
-    pub(super) inherited: BTreeMap<u64, (Deferred, Arc<HandoverRecord>)>,
+    pub(crate) inherited: BTreeMap<u64, (Deferred, Arc<HandoverRecord>)>,
     /// The committed creates of the previous process whose data is refused.
-    pub(super) inherited_refused: Vec<Entry>,
+    pub(crate) inherited_refused: Vec<Entry>,
     /// What has to be added to the clock of this host to get that of the servers, in nanoseconds.
-    pub(super) clock_offset_ns: i64,
+    pub(crate) clock_offset_ns: i64,
     must_forget: bool,
     was_delegated: bool,
 }
 
 impl State {
     /// The state before the first entry of an epoch.
-    pub(super) fn new(committed: u64, now: Instant) -> Self {
+    pub(crate) fn new(committed: u64, now: Instant) -> Self {
         Self {
             log: Log::after(committed),
             units: Units::default(),
@@ -89,7 +89,7 @@ impl State {
     }
 
     /// Ends the epoch of the previous process, after the entries that are in the log by now.
-    pub(super) fn inherit(&mut self, epoch: u64, now: Instant) {
+    pub(crate) fn inherit(&mut self, epoch: u64, now: Instant) {
         self.epoch = epoch;
         if self.log.last() >= epoch {
             self.phase = Phase::Ending {
@@ -99,47 +99,47 @@ impl State {
         }
     }
 
-    pub(super) fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// Whether no request, read or write has to wait for the log.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.log.last_change().is_none() && self.refused.is_empty() && self.fence.is_none()
     }
 
     /// Whether the servers may have a live epoch of this mount.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.phase != Phase::New
     }
 
     /// Returns and resets whether the cache has to be dropped.
-    pub(super) fn take_must_forget(&mut self) -> bool {
+    pub(crate) fn take_must_forget(&mut self) -> bool {
         std::mem::take(&mut self.must_forget)
     }
 
     /// Whether the cache can have what only a delegation protects, if that has changed since the
     /// last call.
-    pub(super) fn take_delegated_change(&mut self) -> Option<bool> {
+    pub(crate) fn take_delegated_change(&mut self) -> Option<bool> {
         let is_delegated = matches!(self.phase, Phase::Deferring { .. })
             && !(self.units.is_empty() && self.log.is_empty());
         (std::mem::replace(&mut self.was_delegated, is_delegated) != is_delegated)
             .then_some(is_delegated)
     }
 
-    pub(super) fn pause(&mut self, until: Instant) {
+    pub(crate) fn pause(&mut self, until: Instant) {
         self.paused_until = self.paused_until.max(Some(until));
     }
 
     /// Ends the epoch if its term is over. **An epoch defers changes in only one term.**
-    pub(super) fn check_term(&mut self, term: Option<u64>, now: Instant) {
+    pub(crate) fn check_term(&mut self, term: Option<u64>, now: Instant) {
         if matches!(self.phase, Phase::Deferring { term: own } if Some(own) != term) {
             self.end(now);
         }
     }
 
     /// Whether changes may be deferred now.
-    pub(super) fn may_defer(&mut self, term: Option<u64>, now: Instant) -> bool {
+    pub(crate) fn may_defer(&mut self, term: Option<u64>, now: Instant) -> bool {
         self.check_term(term, now);
         term.is_some()
             && !matches!(self.phase, Phase::Ending { .. })
@@ -156,7 +156,7 @@ impl State {
 
     /// Asks for the unit of an inode in this term, unless the mount has done so. Returns the number
     /// of the entry.
-    pub(super) fn ask(&mut self, unit: Unit, inode: InodeId, term: u64, now: Instant) -> u64 {
+    pub(crate) fn ask(&mut self, unit: Unit, inode: InodeId, term: u64, now: Instant) -> u64 {
         self.units.asked(unit).unwrap_or_else(|| {
             if self.phase == Phase::New {
                 self.phase = Phase::Deferring { term };
@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Returns a unit that another request needs.
-    pub(super) fn recall(&mut self, unit: Unit, now: Instant) {
+    pub(crate) fn recall(&mut self, unit: Unit, now: Instant) {
         if self.give_back(unit, now).is_some() {
             self.units.avoid(unit, now);
         }
@@ -190,14 +190,14 @@ impl State {
     }
 
     /// Makes space for the units of the next change.
-    pub(super) fn return_surplus(&mut self, now: Instant) {
+    pub(crate) fn return_surplus(&mut self, now: Instant) {
         for unit in self.units.surplus() {
             self.give_back(unit, now);
         }
     }
 
     /// Returns the units that are idle. Returns when to call this again.
-    pub(super) fn return_idle(&mut self, now: Instant) -> Option<Instant> {
+    pub(crate) fn return_idle(&mut self, now: Instant) -> Option<Instant> {
         if self.next_look <= now {
             self.next_look = now + RECENT / 4;
             for unit in self.units.idle(now) {
@@ -210,7 +210,7 @@ impl State {
 
     /// Defers nothing more in this epoch, and gives up its units. No request that names it passes a
     /// later delegation.
-    pub(super) fn end(&mut self, now: Instant) {
+    pub(crate) fn end(&mut self, now: Instant) {
         match self.phase {
             Phase::New => self.begin_next(self.epoch),
             Phase::Deferring { .. } => {
@@ -227,7 +227,7 @@ impl State {
     }
 
     /// Like `end`, for a mount whose kernel has no attributes any more.
-    pub(super) fn end_at_once(&mut self, now: Instant) {
+    pub(crate) fn end_at_once(&mut self, now: Instant) {
         if self.has_begun() {
             self.end(now);
             self.phase = Phase::Ending { from: now };
@@ -240,14 +240,14 @@ impl State {
     }
 
     /// Drops all entries. The next epoch begins behind this number, or behind the last entry.
-    pub(super) fn begin_next(&mut self, number: u64) {
+    pub(crate) fn begin_next(&mut self, number: u64) {
         self.log.remove_through(number.max(self.log.last()));
         (self.epoch, self.phase) = (self.log.last() + 1, Phase::New);
         self.forget_units();
     }
 
     /// When `End` may be sent, if it has to wait.
-    pub(super) fn end_held_until(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn end_held_until(&self, now: Instant) -> Option<Instant> {
         match self.phase {
             Phase::Ending { from } if from > now => Some(from),
             _ => None,
@@ -255,7 +255,7 @@ impl State {
     }
 
     /// The next batch, if entries are ready.
-    pub(super) fn batch(&self, now: Instant) -> Option<WriteBackRequest> {
+    pub(crate) fn batch(&self, now: Instant) -> Option<WriteBackRequest> {
         let entries = self.log.batch(self.end_held_until(now).is_none());
         (!entries.is_empty()).then(|| WriteBackRequest {
             epoch: self.epoch,
@@ -267,7 +267,7 @@ impl State {
 
     /// Takes the reply to a batch with `count` entries. Returns those that are committed. The mount
     /// is fenced if the epoch has ended before its last change.
-    pub(super) fn take_reply(
+    pub(crate) fn take_reply(
         &mut self,
         count: usize,
         reply: &WriteBackReply,

@@ -18,11 +18,11 @@ use types::{
     version::ChainTableVersion,
 };
 
-pub(super) const DIRECTORY: InodeId = InodeId(5);
-pub(super) const FILE: InodeId = InodeId(1000);
-pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
+pub(crate) const DIRECTORY: InodeId = InodeId(5);
+pub(crate) const FILE: InodeId = InodeId(1000);
+pub(crate) const MILLISECOND: Duration = Duration::from_millis(1);
 
-pub(super) fn layout(seed: u64) -> Layout {
+pub(crate) fn layout(seed: u64) -> Layout {
     Layout {
         table: ChainTableId(1),
         table_version: ChainTableVersion(1),
@@ -54,7 +54,7 @@ fn change(inode: InodeId, change: DeferredChange) -> LogEntry {
 }
 
 /// The create of a file in `DIRECTORY`.
-pub(super) fn create(inode: InodeId, session: Option<SessionId>) -> LogEntry {
+pub(crate) fn create(inode: InodeId, session: Option<SessionId>) -> LogEntry {
     let file = NewFile {
         parent: DIRECTORY,
         name: inode.0.to_string().into_bytes(),
@@ -69,7 +69,7 @@ pub(super) fn create(inode: InodeId, session: Option<SessionId>) -> LogEntry {
 }
 
 /// The removal of the name `a` from a directory.
-pub(super) fn unlink(parent: InodeId, inode: InodeId) -> LogEntry {
+pub(crate) fn unlink(parent: InodeId, inode: InodeId) -> LogEntry {
     let request = UnlinkRequest {
         parent,
         name: b"a".to_vec(),

@@ -12,9 +12,9 @@ use types::{id::InodeId, lease::Unit, limit::Amount, rpc::meta::UNITS_MAX};
 /// The mount asks for units after so many changes within `RECENT`.
 const CHANGES: usize = 8;
 /// It returns a unit that it has not changed for this long.
-pub(super) const RECENT: Duration = Duration::from_secs(1);
+pub(crate) const RECENT: Duration = Duration::from_secs(1);
 /// After a refusal or a recall, it does not ask for that unit for this long.
-pub(super) const AVOIDED: Duration = Duration::from_secs(60);
+pub(crate) const AVOIDED: Duration = Duration::from_secs(60);
 /// The most units that it avoids, and files whose removal must be durable.
 const REMEMBERED_MAX: usize = 65_536;
 /// With a directory that was idle, the mount asks for so many on each side of it.
@@ -72,7 +72,7 @@ impl<T: Ord + Copy> Recent<T> {
 
 /// The delegations of the present epoch.
 #[derive(Debug, Default)]
-pub(super) struct Units {
+pub(crate) struct Units {
     held: BTreeMap<Unit, Held>,
     /// With the numbers of their entries `Acquire`.
     asked: BTreeMap<Unit, u64>,
@@ -87,23 +87,23 @@ pub(super) struct Units {
 
 impl Units {
     /// Counts a change that a program asks for.
-    pub(super) fn count_change(&mut self, now: Instant) {
+    pub(crate) fn count_change(&mut self, now: Instant) {
         if self.changes.len() > CHANGES {
             self.changes.pop_front();
         }
         self.changes.push_back(now);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.held.is_empty() && self.asked.is_empty()
     }
 
-    pub(super) fn holds(&self, unit: Unit) -> bool {
+    pub(crate) fn holds(&self, unit: Unit) -> bool {
         self.held.contains_key(&unit)
     }
 
     /// The directories that the mount holds.
-    pub(super) fn directories(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn directories(&self) -> impl Iterator<Item = InodeId> {
         self.held.keys().map_while(|unit| match unit {
             Unit::Directory(id) => Some(*id),
             Unit::Group(_) => None,
@@ -111,23 +111,23 @@ impl Units {
     }
 
     /// The number of the entry that asks for a unit.
-    pub(super) fn asked(&self, unit: Unit) -> Option<u64> {
+    pub(crate) fn asked(&self, unit: Unit) -> Option<u64> {
         self.asked.get(&unit).copied()
     }
 
-    pub(super) fn may_ask(&self, unit: Unit, now: Instant) -> bool {
+    pub(crate) fn may_ask(&self, unit: Unit, now: Instant) -> bool {
         let is_active = self.changes.len() > CHANGES && self.changes[0] + RECENT > now;
         is_active && !self.avoided.has(unit, now)
     }
 
-    pub(super) fn note_asked(&mut self, unit: Unit, number: u64) {
+    pub(crate) fn note_asked(&mut self, unit: Unit, number: u64) {
         assert!(!self.holds(unit), "the mount asks only for what it lacks");
         self.asked.insert(unit, number);
     }
 
     /// Takes the answer to the entry with this number: the quotas of the unit if it is granted. A
     /// grant is ignored if a `Return` follows its entry.
-    pub(super) fn answer(
+    pub(crate) fn answer(
         &mut self,
         unit: Unit,
         number: u64,
@@ -143,12 +143,12 @@ impl Units {
         }
     }
 
-    pub(super) fn add(&mut self, unit: Unit, quotas: Vec<InodeId>, now: Instant) {
+    pub(crate) fn add(&mut self, unit: Unit, quotas: Vec<InodeId>, now: Instant) {
         self.held.insert(unit, Held { used: now, quotas });
     }
 
     /// Notes a change of a unit.
-    pub(super) fn touch(&mut self, unit: Unit, now: Instant) {
+    pub(crate) fn touch(&mut self, unit: Unit, now: Instant) {
         self.held
             .get_mut(&unit)
             .expect("only held units are changed")
@@ -156,29 +156,29 @@ impl Units {
     }
 
     /// Returns whether the mount has held the unit, or has asked for it.
-    pub(super) fn remove(&mut self, unit: Unit) -> bool {
+    pub(crate) fn remove(&mut self, unit: Unit) -> bool {
         self.held.remove(&unit).is_some() | self.asked.remove(&unit).is_some()
     }
 
-    pub(super) fn avoid(&mut self, unit: Unit, now: Instant) {
+    pub(crate) fn avoid(&mut self, unit: Unit, now: Instant) {
         self.avoided.add(unit, now);
     }
 
     /// Forgets what belongs to an epoch.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.held.clear();
         self.asked.clear();
         self.credits.clear();
     }
 
     /// The units that have not changed for a while.
-    pub(super) fn idle(&self, now: Instant) -> Vec<Unit> {
+    pub(crate) fn idle(&self, now: Instant) -> Vec<Unit> {
         let idle = self.held.iter().filter(|(_, it)| it.used + RECENT <= now);
         idle.map(|(unit, _)| *unit).collect()
     }
 
     /// Notes that a unit is returned because it is idle.
-    pub(super) fn note_resting(&mut self, unit: Unit, now: Instant) {
+    pub(crate) fn note_resting(&mut self, unit: Unit, now: Instant) {
         if let Unit::Directory(id) = unit {
             self.resting.add(id, now);
         }
@@ -186,7 +186,7 @@ impl Units {
 
     /// If this directory was idle a moment ago: the others of that kind that were made at about the
     /// same time. Programs that copy a tree come back to its directories one after the other.
-    pub(super) fn resting_beside(&self, directory: InodeId, now: Instant) -> Vec<InodeId> {
+    pub(crate) fn resting_beside(&self, directory: InodeId, now: Instant) -> Vec<InodeId> {
         let all = &self.resting.until;
         if all.get(&directory).is_none_or(|until| *until <= now) {
             return Vec::new();
@@ -197,7 +197,7 @@ impl Units {
     }
 
     /// If there is no space for a few more units: those that have not changed for the longest time.
-    pub(super) fn surplus(&self) -> Vec<Unit> {
+    pub(crate) fn surplus(&self) -> Vec<Unit> {
         if self.held.len() + self.asked.len() < UNITS_MAX {
             return Vec::new();
         }
@@ -209,28 +209,28 @@ impl Units {
             .collect()
     }
 
-    pub(super) fn note_durable(&mut self, inode: InodeId, now: Instant) {
+    pub(crate) fn note_durable(&mut self, inode: InodeId, now: Instant) {
         self.durable.add(inode, now);
     }
 
     /// Whether a program has synced or locked a file a moment ago.
-    pub(super) fn is_durable(&self, inode: InodeId, now: Instant) -> bool {
+    pub(crate) fn is_durable(&self, inode: InodeId, now: Instant) -> bool {
         self.durable.has(inode, now)
     }
 
     /// The tops of the quotas of a directory that the mount holds.
-    pub(super) fn quotas(&self, directory: InodeId) -> &[InodeId] {
+    pub(crate) fn quotas(&self, directory: InodeId) -> &[InodeId] {
         self.held
             .get(&Unit::Directory(directory))
             .map_or(&[], |it| &it.quotas)
     }
 
-    pub(super) fn set_credits(&mut self, credits: &[(InodeId, Amount)]) {
+    pub(crate) fn set_credits(&mut self, credits: &[(InodeId, Amount)]) {
         self.credits.extend(credits.iter().copied());
     }
 
     /// What may be added to a directory.
-    pub(super) fn credit(&self, directory: InodeId) -> Amount {
+    pub(crate) fn credit(&self, directory: InodeId) -> Amount {
         let credits = self
             .quotas(directory)
             .iter()
@@ -246,7 +246,7 @@ impl Units {
     }
 
     /// Changes the credit of each quota of a directory.
-    pub(super) fn change_credit(&mut self, directory: InodeId, change: impl Fn(Amount) -> Amount) {
+    pub(crate) fn change_credit(&mut self, directory: InodeId, change: impl Fn(Amount) -> Amount) {
         for top in self
             .held
             .get(&Unit::Directory(directory))

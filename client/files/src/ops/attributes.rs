@@ -1,6 +1,5 @@
 //! Attributes of inodes, and the space of the whole file system.
 
-use crate::delegations::Request;
 use std::sync::Arc;
 
 use client::Reply;
@@ -20,6 +19,7 @@ use types::{
 use crate::{
     FileSystem,
     cache::{edits::takes_rights, inode::InodeState},
+    deferred::Request,
     operation,
     tables::{handles::HandleId, open_file::OpenFile},
 };

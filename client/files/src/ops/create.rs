@@ -1,6 +1,5 @@
 //! New files and special files.
 
-use crate::delegations::Request;
 use std::sync::atomic::Ordering;
 
 use client::Reply;
@@ -20,6 +19,7 @@ use types::{
 use crate::{
     FileSystem,
     cache::inode::Phase,
+    deferred::Request,
     tables::handles::{Access, HandleId},
 };
 

@@ -1,16 +1,14 @@
 //! Directories: creating, removing, listing, syncing.
 
-use crate::cache::Names;
-use crate::delegations::Request;
 use client::{Reply, Since};
 use futures::future::BoxFuture;
-use types::rpc::meta::{ReadDirReply, ReadDirRequest};
 use types::{
     dentry::Name,
     id::InodeId,
     inode::{FileKind, Inode},
     rpc::meta::{
-        ChangedNames, Mkdir, MkdirRequest, NameRequest, NewName, ReadDir, ReadDirEntry, Rmdir,
+        ChangedNames, Mkdir, MkdirRequest, NameRequest, NewName, ReadDir, ReadDirEntry,
+        ReadDirReply, ReadDirRequest, Rmdir,
     },
     status::{Status, StatusCode},
     user::Identity,
@@ -19,7 +17,8 @@ use types::{
 use super::{create::NewMode, names::Changed};
 use crate::{
     FileSystem,
-    cache::Cache,
+    cache::{Cache, Names},
+    deferred::Request,
     tables::{
         dir_stream::{DOTS, DirStream, Step},
         handles::{DirHandle, HandleId},

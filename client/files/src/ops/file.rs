@@ -1,6 +1,5 @@
 //! Open files: open, write, flush, sync, close. `read` is a module of its own.
 
-use crate::delegations::Ordered;
 use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use client::{AppendRecord, Reply};
@@ -22,6 +21,7 @@ use crate::{
     FileSystem,
     cache::inode::InodeState,
     context::disconnected,
+    delegations::Ordered,
     operation,
     quotas::Extent,
     tables::{

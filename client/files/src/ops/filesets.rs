@@ -4,7 +4,6 @@
 //! inode: a program could otherwise reach what lies behind a directory that it may not search. For
 //! the source of a clone it shows a secret that it has got from that file or directory.
 
-use crate::delegations::Order;
 use std::{path::Path, time::Duration};
 
 use client::{FilesetRequest, FilesetTransport, Filesets};
@@ -22,7 +21,7 @@ use types::{
     user::Identity,
 };
 
-use crate::{FileSystem, ops::paths::LastName, tables::under_way::Work};
+use crate::{FileSystem, delegations::Order, ops::paths::LastName, tables::under_way::Work};
 
 /// A close can wait for a chain that is away, and belong to any other directory.
 const CLOSES_PATIENCE: Duration = Duration::from_secs(3);

@@ -1,6 +1,5 @@
 //! Names in directories: lookup, link, symlink, unlink, rename.
 
-use crate::delegations::{Order, Ordered, Request};
 use std::sync::{Arc, atomic::Ordering};
 
 use client::Reply;
@@ -18,7 +17,10 @@ use types::{
 };
 
 use crate::{
-    FileSystem, operation,
+    FileSystem,
+    deferred::Request,
+    delegations::{Order, Ordered},
+    operation,
     tables::{
         open_file::OpenFile,
         under_way::{ANY_FILE, Work, WorkGuard},

@@ -1,9 +1,8 @@
 //! Extended attributes (xattr(7)).
 
 use futures::future::BoxFuture;
-use types::acl::DEFAULT_ATTRIBUTE;
 use types::{
-    acl::Acls,
+    acl::{Acls, DEFAULT_ATTRIBUTE},
     id::InodeId,
     inode::Inode,
     rpc::meta::{

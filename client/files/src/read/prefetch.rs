@@ -110,7 +110,7 @@ impl Prefetch {
         let is_lacking =
             |id| is_due(id) && parent(id).is_some() && cache.listing(&user, id, true).is_none();
         let next = cache
-            .following((above, directory), is_walked)
+            .following(above, directory, is_walked)
             .take(WALK_NAMES);
         let roots = next.filter(|it| *it == directory || is_lacking(*it));
         let roots = Vec::from_iter(roots.take(ROOTS_MAX));

@@ -2,7 +2,6 @@
 //! their file. If another client has changed the attributes first, the server refuses them, and
 //! they follow as ordinary requests.
 
-use crate::context::requests::is_final;
 use std::{sync::Arc, time::Duration};
 
 use common::backoff::Backoff;
@@ -19,6 +18,7 @@ use types::{
 use super::{REPORT_PAUSE_MAX, REPORT_PAUSE_MIN, Reports};
 use crate::{
     cache::inode::InodeState,
+    context::requests::is_final,
     operation,
     tables::{open_file::OpenFile, under_way::Work},
 };

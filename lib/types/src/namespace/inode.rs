@@ -5,6 +5,7 @@ mod rare;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::rare::RareInode;
 use super::acl::Acls;
 use crate::{
     acl::{ACCESS_ATTRIBUTE, Acl, DEFAULT_ATTRIBUTE},
@@ -17,8 +18,6 @@ use crate::{
     rare::Rare,
     version::TruncateVersion,
 };
-
-pub use self::rare::RareInode;
 
 /// The kind of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -16,24 +16,6 @@ mod peers;
 mod publishing;
 mod trees;
 
-use crate::{
-    capability::Capability,
-    fileset::{Conversion, Destination, FilesetInfo, Policy, SnapshotInfo, Transfer},
-    id::{ClientId, InodeId, LockOwner},
-    namespace::{
-        data_set::{DataSet, DataSetUse},
-        inode::Inode,
-        limit::{LimitId, LimitedDirectory},
-        lock::FileLock,
-        upload::Upload,
-    },
-    rpc::{
-        backup::{BeginBackupReply, ReadBackupReply, ReadBackupRequest},
-        callers::{ADMINS, CLIENTS, META, MOVERS, STORAGE, VIEWERS},
-        methods,
-    },
-};
-
 pub use self::{
     attributes::{
         AttrChange, InodeRequest, LayoutWish, SetAttrRequest, SetLayoutRequest, SetTime,
@@ -78,6 +60,23 @@ pub use self::{
     },
     publishing::{CreateUnnamedRequest, PublishRequest, UNNAMED_MAX},
     trees::{InnerTree, ProvideTreeRequest, RaiseLimitsRequest, TreeLimits},
+};
+use crate::{
+    capability::Capability,
+    fileset::{Conversion, Destination, FilesetInfo, Policy, SnapshotInfo, Transfer},
+    id::{ClientId, InodeId, LockOwner},
+    namespace::{
+        data_set::{DataSet, DataSetUse},
+        inode::Inode,
+        limit::{LimitId, LimitedDirectory},
+        lock::FileLock,
+        upload::Upload,
+    },
+    rpc::{
+        backup::{BeginBackupReply, ReadBackupReply, ReadBackupRequest},
+        callers::{ADMINS, CLIENTS, META, MOVERS, STORAGE, VIEWERS},
+        methods,
+    },
 };
 
 methods! { Meta:

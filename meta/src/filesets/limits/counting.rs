@@ -11,9 +11,9 @@ use types::{
     limit::{Amount, LimitId, LimitKind},
 };
 
-use crate::limiters::Growth;
 use crate::{
     error::{Border, MetaError, Need},
+    limiters::Growth,
     operation::Context,
     resolve,
     store::{

@@ -11,9 +11,9 @@ use types::{
 };
 
 use super::counting;
-use crate::limiters::Growth;
 use crate::{
     error::MetaError,
+    limiters::Growth,
     operation::{Context, Operation},
     store::{
         self,

@@ -1,10 +1,11 @@
 //! Finds out what a transaction changes by the keys that it writes.
 
-use crate::store::{delegation, limit, lock, session};
 use kv::KeyRange;
 use smallvec::SmallVec;
-use types::lease::Unit;
-use types::{id::InodeId, lease::Fact};
+use types::{
+    id::InodeId,
+    lease::{Fact, Unit},
+};
 
 use crate::{
     leases::OpenElsewhere,
@@ -12,7 +13,9 @@ use crate::{
         dentry, directory_times,
         filesets::past,
         garbage::{self, Garbage},
-        inode, lacking, split_inode_key, subdirectories, xattr,
+        inode, lacking, limit, lock,
+        server::delegation,
+        session, split_inode_key, subdirectories, xattr,
     },
 };
 

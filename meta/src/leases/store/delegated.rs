@@ -21,8 +21,9 @@ use crate::{
     error::MetaError,
     leases::{delegations::Waited, recall::RECALL_LIMIT},
     store::{
-        delegation::{self, EpochState, Holder, Holdings},
-        dentry, inode, split_inode_key,
+        dentry, inode,
+        server::delegation::{self, EpochState, Holder, Holdings},
+        split_inode_key,
     },
 };
 
@@ -86,8 +87,15 @@ impl Author {
 impl LeasedTransaction {
     /// Whether a read of this key can make the transaction wait for a holder.
     pub(super) fn may_recall(&self, key: &[u8]) -> bool {
+        let is_free = |id: InodeId| {
+            self.groups
+                .iter()
+                .rfind(|it| it.0 == id.0 / NEIGHBOURS)
+                .is_some_and(|it| it.1.0.is_empty())
+        };
         self.scope.author.is_some_and(|it| !it.is_write_back)
-            && (key.starts_with(&inode::PREFIX) || !self.met.is_empty())
+            && (!self.met.is_empty()
+                || split_inode_key(inode::PREFIX, key).is_some_and(|it| !is_free(it.0)))
     }
 
     /// Reads a key. Each operation reads an inode before its names and its other records.

@@ -3,7 +3,6 @@
 //! It reads the marks of a unit together with the unit's first key, and below level 2 the sessions
 //! of a file together with its inode. So neither costs a round trip.
 
-use crate::store::delegation;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -26,7 +25,7 @@ use crate::{
     metrics,
     store::{
         dentry, directory_times, inode,
-        server::{leased, leased::Home, mark, process::State},
+        server::{delegation, leased, leased::Home, mark, process::State},
         session, split_inode_key,
     },
 };

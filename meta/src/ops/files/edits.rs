@@ -1,10 +1,9 @@
 //! Changes of attributes that arrive with the report of a file (protocol CL14).
 
 use kv::{ReadMode, Transaction};
-use types::inode::FileKind;
 use types::{
     id::InodeId,
-    inode::CLOCKS_DIFFER_NS,
+    inode::{CLOCKS_DIFFER_NS, FileKind},
     lease::CUT_OFF,
     rpc::meta::{EDITS_MAX, Edit, EditChange, XattrMode},
 };

@@ -162,7 +162,8 @@ async fn has_other_holder(
     units: impl IntoIterator<Item = Unit>,
 ) -> Result<bool, MetaError> {
     for unit in Vec::from_iter(units) {
-        let holdings = store::delegation::load(txn, unit.group(), ReadMode::Snapshot).await?;
+        let holdings =
+            store::server::delegation::load(txn, unit.group(), ReadMode::Snapshot).await?;
         if holdings
             .holder_of(unit)
             .is_some_and(|it| it.client != ctx.caller.client)

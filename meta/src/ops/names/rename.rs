@@ -5,7 +5,6 @@
 //! moved directory. When two moves together would create a cycle, one of them conflicts, runs again
 //! and sees the result of the other.
 
-use crate::ops::files::open;
 use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
@@ -27,7 +26,7 @@ use crate::{
         snapshots,
     },
     operation::{Context, Operation},
-    ops::seen_change,
+    ops::{files::open, seen_change},
     resolve::{self, DEPTH_MAX, Found, NameLookup},
     rules::permission::{self, Access},
     store,

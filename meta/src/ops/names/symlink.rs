@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use kv::Transaction;
-use types::dentry::{TARGET_LENGTH_MAX, flaw_of_target};
 use types::{
+    dentry::{TARGET_LENGTH_MAX, flaw_of_target},
     inode::{FileKind, InodeData},
     lease::Fact,
     rpc::meta::{NewName, Symlink, SymlinkRequest},

@@ -1,12 +1,12 @@
 //! Changes of attributes that a mount defers until the close of a new file (protocol CL14).
 
-use crate::{acl::DEFAULT_ATTRIBUTE, inode::InodeFlags, ownership::SET_GID};
 use serde::{Deserialize, Serialize};
 
 use super::attributes::{AttrChange, SetTime};
 use crate::{
-    acl::{ACCESS_ATTRIBUTE, Acl},
-    inode::{FileKind, Inode, signed},
+    acl::{ACCESS_ATTRIBUTE, Acl, DEFAULT_ATTRIBUTE},
+    inode::{FileKind, Inode, InodeFlags, signed},
+    ownership::SET_GID,
     user::Identity,
 };
 

@@ -180,6 +180,7 @@ async fn orphans(cluster: &Cluster, tree: &Tree) -> Verdict<Vec<InodeId>> {
         let chunks = chunks.map_err(|error| error.to_string())?;
         stored.extend(chunks.iter().filter(|it| it.exists).map(|it| it.id.inode));
     }
+    stored.remove(&ChunkId::HORIZON.inode);
     for node in tree.values() {
         stored.remove(&node.inode.id);
     }

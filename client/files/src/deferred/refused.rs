@@ -14,11 +14,8 @@ use types::{
     user::Identity,
 };
 
-use super::{
-    log::Data,
-    sender::{self, Storing},
-};
-use crate::context::Context;
+use super::data::{Storing, write};
+use crate::{context::Context, delegations::log::Data};
 
 /// How often the mount asks whether the data is still needed, and sends it again after a refusal.
 const EVERY: Duration = Duration::from_secs(2);
@@ -90,8 +87,8 @@ async fn keep_writing(
             Ok(false) => return Ok(()),
             Ok(true) => {
                 let begun = std::mem::take(&mut file.begun);
-                let write = running.get_or_insert_with(|| {
-                    sender::write(ctx.clone(), data.clone(), file.user, begun).boxed()
+                let writing = running.get_or_insert_with(|| {
+                    write(ctx.clone(), data.clone(), file.user, begun).boxed()
                 });
                 // Others may write the file when the session of this client has ended.
                 let has_session = || {
@@ -100,7 +97,7 @@ async fn keep_writing(
                         .ok_or_else(|| Status::new(StatusCode::BadSession, "the session has ended"))
                 };
                 let result = env
-                    .timeout(EVERY, pin!(ctx.while_certain(has_session, write)))
+                    .timeout(EVERY, pin!(ctx.while_certain(has_session, writing)))
                     .await;
                 if let Some(result) = result.ok().filter(|_| ctx.losses() == losses) {
                     (running, is_stored) = (None, result.is_ok());

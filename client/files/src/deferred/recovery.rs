@@ -4,9 +4,12 @@
 //! nearest directory of the old path that the owner can still write. Every step can be repeated, so
 //! the next process begins again if this one dies.
 
-use std::collections::VecDeque;
-use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
-use types::rpc::meta::{AttrChange, SetAttr, SetAttrRequest};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt::Write as _,
+    sync::Arc,
+    time::Duration,
+};
 
 use common::{backoff::Backoff, buf::SharedBuf};
 use types::{
@@ -15,16 +18,16 @@ use types::{
     rpc::{
         Rpc,
         meta::{
-            Close, CloseRequest, Create, CreateRequest, Deferred, DeferredChange, GetAttr,
-            InodeRequest, LengthReport, Lookup, Mkdir, MkdirRequest, NameRequest,
+            AttrChange, Close, CloseRequest, Create, CreateRequest, Deferred, DeferredChange,
+            GetAttr, InodeRequest, LengthReport, Lookup, Mkdir, MkdirRequest, NameRequest, SetAttr,
+            SetAttrRequest,
         },
     },
     status::{Status, StatusCode},
     user::Identity,
 };
 
-use super::log::Data;
-use crate::context::Context;
+use crate::{context::Context, delegations::log::Data};
 
 /// The pauses after a failure.
 const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];

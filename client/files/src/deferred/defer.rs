@@ -5,7 +5,6 @@
 //! or a delegation, and nothing that a request of this client is about to change.
 
 use std::sync::Arc;
-use types::rpc::meta::{ChangedNames, NewName};
 
 use common::env::Instant;
 use types::{
@@ -17,19 +16,24 @@ use types::{
     limit::Amount,
     ownership::{self, SET_GID, SET_UID},
     rpc::meta::{
-        CreateRequest, Deferred, DeferredChange, Edit, EditChange, GetAttr, InodeRequest,
-        LinkRequest, LogEntry, MkdirRequest, NameRequest, NewFile, PRIVATE_BYTES_MAX, RenameMode,
-        RenameRequest, SymlinkRequest, UnlinkRequest,
+        ChangedNames, CreateRequest, Deferred, DeferredChange, Edit, EditChange, GetAttr,
+        InodeRequest, LinkRequest, LogEntry, MkdirRequest, NameRequest, NewFile, NewName,
+        PRIVATE_BYTES_MAX, RenameMode, RenameRequest, SymlinkRequest, UnlinkRequest,
     },
     status::Status,
     user::Identity,
 };
 
-use super::{
-    Locked, Order,
-    log::{Data, Pending},
+use crate::{
+    cache::edits::takes_rights,
+    context::Context,
+    delegations::{
+        Locked, Order,
+        log::{Data, Pending},
+    },
+    operation,
+    write::Writes,
 };
-use crate::{cache::edits::takes_rights, context::Context, operation, write::Writes};
 
 /// The rights to write and to search a directory.
 const WRITE_AND_SEARCH: u32 = 3;
@@ -642,7 +646,7 @@ impl Attempt<'_> {
         {
             return Err(Declined::Until(number));
         }
-        self.hold_in_walk(&[&directory, &inode], (directory.id, id))?;
+        self.hold_in_walk(&[&directory, &inode], directory.id, id)?;
         // In this order. A program that opens the file now either counts as open, or asks a server.
         self.ctx.cache.invalidate(id);
         self.ctx.recently_renamed.add(id);
@@ -666,7 +670,7 @@ impl Attempt<'_> {
         require(
             inode.kind() == FileKind::Directory && self.ctx.cache.names.all(inode.id, 0).is_some(),
         )?;
-        self.hold_in_walk(&[&parent, &inode], (parent.id, inode.id))?;
+        self.hold_in_walk(&[&parent, &inode], parent.id, inode.id)?;
         // The server ends the delegation with the directory.
         self.state.units.remove(Unit::Directory(inode.id));
         self.ctx.cache.names.forget(inode.id);
@@ -686,7 +690,7 @@ impl Attempt<'_> {
     /// Like `hold`, for the change of an inode in a directory. If that has to wait for a grant
     /// anyway, it also asks for what a program that walks through the tree needs next (protocol
     /// DG5).
-    fn hold_in_walk(&mut self, inodes: &[&Inode], position: (InodeId, InodeId)) -> Tried<()> {
+    fn hold_in_walk(&mut self, inodes: &[&Inode], directory: InodeId, id: InodeId) -> Tried<()> {
         let last = self.state.log.last();
         let held = self.hold(inodes);
         if !matches!(held, Err(Declined::Until(number)) if number > last) {
@@ -694,7 +698,7 @@ impl Attempt<'_> {
         }
         let Context { cache, handles, .. } = self.ctx;
         let next = cache
-            .following(position, |it| handles.is_listing(it))
+            .following(directory, id, |it| handles.is_listing(it))
             .take(NAMES_AHEAD);
         for (unit, id) in next.filter_map(|id| cache.valid(id, |it, _| (Unit::of(it), id))) {
             let state = &mut *self.state;
@@ -738,7 +742,7 @@ impl Attempt<'_> {
                 || self.state.units.directories().any(is_covered),
         )?;
         match before.parent() {
-            Some(parent) => self.hold_in_walk(&[&before], (parent, id))?,
+            Some(parent) => self.hold_in_walk(&[&before], parent, id)?,
             None => self.hold(&[&before])?,
         }
         Ok(self.append(

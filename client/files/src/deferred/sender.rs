@@ -9,24 +9,29 @@ use std::{
     time::Duration,
 };
 
-use client::{BegunUpdate, Requester};
+use client::BegunUpdate;
 use common::{backoff::Backoff, sync::Mutex};
-use futures::future::{BoxFuture, FutureExt, join, join_all, maybe_done};
+use futures::future::{FutureExt, join, join_all, maybe_done};
 use types::{
     id::InodeId,
     inode::signed,
     rpc::meta::{WriteBack, WriteBackReply, WriteBackRequest},
     status::{Status, StatusCode},
-    timeouts::{OPERATION_LIMIT, SEND_LIMIT},
+    timeouts::OPERATION_LIMIT,
     user::Identity,
 };
 
 use super::{
-    log::{Data, Entry},
-    records::{self, FENCED},
+    data::{Storing, write},
     recovery, refused,
 };
-use crate::context::Context;
+use crate::{
+    context::Context,
+    delegations::{
+        log::Entry,
+        records::{self, FENCED},
+    },
+};
 
 /// Data that is not stored in this time is refused (protocol DG15), or in this time if other data
 /// is refused already.
@@ -36,9 +41,6 @@ const STORE_LIMIT_AGAIN: Duration = Duration::from_secs(1);
 const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 /// A smaller difference between the clocks of this host and of the server is ignored.
 const CLOCKS_AGREE_NS: u64 = 1_000_000_000;
-
-/// The write of the data of a new file.
-pub(super) type Storing = BoxFuture<'static, Result<(), Status>>;
 
 /// Sends the log of a client.
 #[derive(Debug)]
@@ -272,22 +274,4 @@ impl Sender {
         }
         reply.committed >= batch.first || reply.ended.is_some()
     }
-}
-
-/// Stores the data of a new file for its user, after the updates that the previous process has
-/// begun.
-pub(super) async fn write(
-    ctx: Arc<Context>,
-    data: Arc<Data>,
-    user: u32,
-    begun: Vec<BegunUpdate>,
-) -> Result<(), Status> {
-    let storage = ctx.client.storage.until(ctx.env().now() + SEND_LIMIT);
-    for update in begun {
-        if let Err(status) = storage.finish(&update, SEND_LIMIT).await {
-            tracing::debug!(inode = data.inode.0, %status, "an update of the previous process has failed");
-        }
-    }
-    let written = storage.write(data.inode, &data.layout, 0, data.bytes.clone());
-    Requester::background(user).run(written).await
 }

@@ -15,7 +15,7 @@ impl FileSystem {
     /// Why this client has discarded changes and where their files are, if it is fenced
     /// (protocol DG21).
     pub fn fence_cause(&self) -> Option<String> {
-        let state = self.ctx.delegations.state.lock();
+        let state = self.ctx.delegations.lock();
         state.fence.as_ref().map(|it| it.cause().message)
     }
 }
@@ -36,7 +36,7 @@ impl StatusReports {
 }
 
 fn report_of(ctx: &Context) -> WriteBackReport {
-    let state = ctx.delegations.state.lock();
+    let state = ctx.delegations.lock();
     let (fence, refused_count) = (state.fence.clone(), state.refused.len() as u64);
     let refused = Vec::from_iter(
         state

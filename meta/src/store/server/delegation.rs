@@ -17,13 +17,15 @@ use types::{
     rpc::meta::ReservedIds,
 };
 
-use super::{
-    dentry, directory_times,
-    garbage::{self, Entry, Garbage},
-    inode_key,
-    table::Table,
+use crate::{
+    error::MetaError,
+    store::{
+        dentry, directory_times,
+        garbage::{self, Entry, Garbage},
+        inode_key,
+        table::Table,
+    },
 };
-use crate::error::MetaError;
 
 /// The holdings by the first id of their group.
 pub const GROUPS: Table<InodeId, Holdings> = Table::new(*b"DLGN");

@@ -14,13 +14,10 @@ use types::{
     rpc::meta::{EDITS_MAX, Edit, EditChange, FileStep, PRIVATE_BYTES_MAX},
 };
 
-use super::{
-    defer::{Attempt, Declined, Deferring, Tried, User, require},
-    log::Data,
-    records,
-};
+use super::defer::{Attempt, Declined, Deferring, Tried, User, require};
 use crate::{
     cache::inode::InodeState,
+    delegations::{log::Data, records},
     tables::{handles::FileHandle, open_file::OpenFile, write_buffer::Batch},
 };
 

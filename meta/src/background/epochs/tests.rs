@@ -4,7 +4,7 @@ use kv::{Kv, mem::MemKv};
 use types::{lease::Unit, rpc::meta::ReservedIds};
 
 use super::*;
-use crate::store::delegation::{Epoch, Holder, Holdings};
+use crate::store::server::delegation::{Epoch, Holder, Holdings};
 
 /// Stores the epoch 5 of a client, which has the group with the number of that client.
 fn store_epoch(txn: &mut dyn Transaction, client: u64, state: EpochState, heard_ns: u64) {

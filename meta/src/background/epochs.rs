@@ -11,11 +11,11 @@ use types::{
     timeouts::OPERATION_LIMIT,
 };
 
-use super::ledger::Ledger;
 use crate::{
+    delegations::ledger::Ledger,
     error::MetaError,
     service::{Namespace, duty},
-    store::delegation::{self, EPOCHS, EpochState, GROUPS},
+    store::server::delegation::{self, EPOCHS, EpochState, GROUPS},
 };
 
 /// The time between two passes.
