@@ -11,7 +11,7 @@ use std::{
 
 use common::sync::Mutex;
 use futures::future::BoxFuture;
-use kv::{AsKvError, ReadMode, Reads, Transaction};
+use kv::{AsKvError, KeyRange, ReadMode, Reads, Transaction};
 use types::{
     id::{InodeId, ROOT_INODE},
     inode::{CLOCKS_DIFFER_NS, FileKind, Inode},
@@ -33,9 +33,9 @@ use crate::{
     },
     rules::grant::{self, Use},
     store::{
-        self,
+        self, dentry, directory_times,
         filesets::fileset,
-        limit,
+        inode_key, limit,
         server::delegation::{self, EPOCHS, Epoch, EpochState},
     },
 };
@@ -340,7 +340,7 @@ async fn acquire(
         && may_delegate(txn, ctx, &inode).await?
         && ledger.add(txn, &inode).await?
     {
-        delegation::end_leases(txn, unit);
+        end_leases(txn, unit);
     }
     Ok(())
 }
@@ -409,5 +409,20 @@ async fn reserve(
                 .await
         }
         None => Ok(()),
+    }
+}
+
+/// Makes the transaction count as a change of all that lies in a unit, so that other clients give
+/// up their leases.
+fn end_leases(txn: &mut dyn Transaction, unit: Unit) {
+    match unit {
+        Unit::Directory(id) => {
+            txn.add_write_conflict(dentry::range(id));
+            txn.add_write_conflict(KeyRange::single(&directory_times::key(id)));
+        }
+        Unit::Group(group) => txn.add_write_conflict(KeyRange::single(&inode_key(
+            delegation::ALL_FILES,
+            delegation::first_id(group),
+        ))),
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     store::{
         self,
         filesets::work::{self, Work},
+        garbage::{self, Garbage},
         server::delegation::{self, EPOCHS, Epoch, EpochState, Holder, Holdings},
     },
 };
@@ -206,7 +207,7 @@ impl Ledger {
             if let Some((unused, now_ns)) =
                 unused.zip(collected_ns).filter(|_| index < COLLECTED_MAX)
             {
-                delegation::collect(txn, &unused, now_ns);
+                collect(txn, &unused, now_ns);
             }
         }
         self.epoch.state = EpochState::Ended;
@@ -219,5 +220,19 @@ impl Ledger {
             delegation::store(txn, *group, &self.groups[group]);
         }
         EPOCHS.store(txn, self.holder.client.0, &self.epoch);
+    }
+}
+
+/// Queues the removal of the chunks that a mount may have stored for unused ids.
+fn collect(txn: &mut dyn Transaction, reserved: &ReservedIds, now_ns: u64) {
+    for inode in reserved.ids() {
+        let entry = garbage::Entry {
+            queued_ns: now_ns,
+            inode,
+            garbage: Garbage::Remove,
+        };
+        if let Some(layout) = reserved.layout_of(inode) {
+            garbage::store_removed(txn, entry, layout);
+        }
     }
 }

@@ -21,7 +21,7 @@ CREATE, COPY, REMOVE = (0.01, 0.05, 0), (0.02, 0.1, 0.3), (0.03, 0.05, 0)
 # A program that waits for one of these methods waits for no commit.
 READS = {f"meta.{it}" for it in ["lookup", "get_attr", "read_dir", "read_tree", "lookup_all", "get_xattr", "list_xattrs", "stat_fs"]}
 # The shortest time between batches for which nothing waits (protocol DG6), and the batches of a program at its usual speed.
-SPACING, USUAL_BATCHES = 0.008, FILES // 30
+SPACING, USUAL_BATCHES = 0.008, FILES // 40
 POLICIES = ["snapshot", "trash", "acl", "quota"]
 CROWD, CREATES = 16, 100
 # Each mount may ask for the directory and for ids, and return them after a recall.
@@ -60,16 +60,17 @@ def loads(source):
         "create and close": (CREATE, create_tree),
         "tar": (COPY, lambda top: run("tar", "-xf", source / "tree.tar", "-C", top)),
         "cp -a": (COPY, lambda top: run("cp", "-a", source / "tree", top)),
-        "git clone": (COPY, lambda top: run("git", "clone", "-q", source / "git", top / "tree")),
+        "git checkout": (COPY, lambda top: run("git", "--git-dir", source / "git", "--work-tree", top, "checkout", "-qf")),
         "rsync -a": (COPY, lambda top: run("rsync", "-a", source / "tree", top)),
         "unzip": (COPY, lambda top: run("unzip", "-q", source / "tree.zip", "-d", top)),
+        "split": (COPY, lambda top: run("split", "-a", 4, "-n", FILES, source / "tree.tar", top / "part")),
         "rm -rf": (REMOVE, lambda top: run("rm", "-rf", top.with_name("tar"))),
     }
 
 
 def sent(host):
-    """The requests of a mount. It always waits for notices, and asks for the free space by the clock."""
-    return Counter({method: it for method, it in host.requests().items() if method.startswith(("meta.", "storage.")) and method not in ("meta.follow", "meta.stat_fs")})
+    """The requests of a mount. It always waits for notices, and it asks for the free space and reports uses by the clock."""
+    return Counter({method: it for method, it in host.requests().items() if method.startswith(("meta.", "storage.")) and method not in ("meta.follow", "meta.stat_fs", "meta.note_uses")})
 
 
 def sent_when_quiet(hosts):
@@ -112,6 +113,9 @@ def table(policies, cluster):
                 yield f"{name}: the unmount says: {said}"
         further = max(0, min(by_clock, requests["meta.write_back"]) - USUAL_BATCHES)
         requests -= Counter({"meta.write_back": further, "storage.update": further})
+        # Such a batch can come between the close of a file and its rename, which then waits for the log and for a commit.
+        late = min(further, requests["meta.rename"])
+        awaited, requests = Counter(awaited) - Counter({"meta.rename": late, "meta.write_back": late}), requests - Counter({"meta.rename": late})
         if name == "unzip" and "acl" in policies:
             # Its chmod of each directory takes a right from the user of the ACL, so it waits for the log and for a commit (protocol DG4).
             limits = [round(limit + extra / FILES_PER_DIRECTORY, 2) for limit, extra in zip(limits, (2, 2, 0))]

@@ -10,7 +10,7 @@ use types::{
     limit::{LimitKind, LimitedDirectory},
     rpc::meta::{
         AttrChange, CacheUse, Edit, EditChange, GetAttr, InodeRequest, SetAttr, SetAttrRequest,
-        SetLimitsRequest, StatFs, StatFsReply,
+        SetLimitsRequest, SetTime, StatFs, StatFsReply,
     },
     status::{Status, StatusCode},
     user::Identity,
@@ -152,6 +152,23 @@ impl FileSystem {
                 return Ok(changed);
             }
             let handle = handle.and_then(|handle| self.ctx.handles.file(handle).ok());
+            // Programs cut a file that they have just created, in case it has existed.
+            if let Some(handle) = handle
+                .as_ref()
+                .filter(|it| it.can_write && change.length == Some(0))
+                && handle.file.length() == 0
+                && self.parts.deferring.stays_private(&handle.file, 0)
+            {
+                let mtime = change.mtime.or(Some(SetTime::Now));
+                let touch = EditChange::Attributes(AttrChange {
+                    length: None,
+                    mtime,
+                    ..change.clone()
+                });
+                if let Some(changed) = self.edit(identity, inode, touch).await? {
+                    return Ok(changed);
+                }
+            }
             let writing = match &handle {
                 Some(handle) if handle.can_write => Some(self.parts.writes.writing(handle).await?),
                 _ => None,

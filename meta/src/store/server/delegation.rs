@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use kv::{KeyRange, ReadMode, Transaction};
+use kv::{ReadMode, Transaction};
 use serde::{Deserialize, Serialize};
 use types::{
     codec::Versioned,
@@ -17,15 +17,7 @@ use types::{
     rpc::meta::ReservedIds,
 };
 
-use crate::{
-    error::MetaError,
-    store::{
-        dentry, directory_times,
-        garbage::{self, Entry, Garbage},
-        inode_key,
-        table::Table,
-    },
-};
+use crate::{error::MetaError, store::table::Table};
 
 /// The holdings by the first id of their group.
 pub const GROUPS: Table<InodeId, Holdings> = Table::new(*b"DLGN");
@@ -152,7 +144,7 @@ impl Holdings {
     }
 }
 
-fn first_id(group: u64) -> InodeId {
+pub(crate) fn first_id(group: u64) -> InodeId {
     InodeId(group.saturating_mul(NEIGHBOURS))
 }
 
@@ -202,34 +194,6 @@ pub async fn reserved_for(
         .reserved()
         .filter(|(_, ids)| ids.layout_of(id).is_some());
     Ok(reserved.map(|(holder, _)| holder))
-}
-
-/// Queues the removal of the chunks that a mount may have stored for unused ids.
-pub(crate) fn collect(txn: &mut dyn Transaction, reserved: &ReservedIds, now_ns: u64) {
-    for inode in reserved.ids() {
-        let entry = Entry {
-            queued_ns: now_ns,
-            inode,
-            garbage: Garbage::Remove,
-        };
-        if let Some(layout) = reserved.layout_of(inode) {
-            garbage::store_removed(txn, entry, layout);
-        }
-    }
-}
-
-/// Makes the transaction count as a change of all that lies in a unit, so that other clients give
-/// up their leases.
-pub(crate) fn end_leases(txn: &mut dyn Transaction, unit: Unit) {
-    match unit {
-        Unit::Directory(id) => {
-            txn.add_write_conflict(dentry::range(id));
-            txn.add_write_conflict(KeyRange::single(&directory_times::key(id)));
-        }
-        Unit::Group(group) => {
-            txn.add_write_conflict(KeyRange::single(&inode_key(ALL_FILES, first_id(group))))
-        }
-    }
 }
 
 /// Lets the transaction use the reserve of the namespace, which is for removals (protocol NL7).
