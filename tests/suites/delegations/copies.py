@@ -223,7 +223,9 @@ def endure(victim, pause, cluster):
             if not has_died and bool(said := host.unmount()) != is_fenced and (is_fenced or not may_expire):
                 yield f"the unmount of {host.dir.name} says: {said or 'nothing, although it is fenced'}"
             for copy in group:
-                if errors[copy] and not has_died and not (may_expire and errors[copy] == errno.EIO):
+                # Lookups on a fenced mount do not find the discarded names.
+                is_expected = may_expire and errors[copy] == errno.EIO or is_fenced and errors[copy] in (errno.ENOENT, errno.ESTALE)
+                if errors[copy] and not has_died and not is_expected:
                     yield f"seed {copy.seed}: {copy.steps[copy.done.value]} has failed: {os.strerror(errors[copy])}"
                 problems, count = judge(mount, copy, errors[copy], removed[copy.top], has_died, is_fenced)
                 uncommitted += count
