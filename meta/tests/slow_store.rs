@@ -47,7 +47,7 @@ async fn expect_few_waits<T>(world: &World, what: &str, work: impl Future<Output
     let result = work.await;
     let waits = (world.env.now() - begun).div_duration_f32(READ);
     eprintln!("{what}: {waits:.0} round trips");
-    assert!(waits < ITEMS as f32 * 0.6, "{what}: {waits}");
+    assert!(waits < ITEMS as f32 / 2.0, "{what}: {waits}");
     result
 }
 

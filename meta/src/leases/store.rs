@@ -276,6 +276,14 @@ fn as_kv(error: MetaError) -> KvError {
 }
 
 impl LeasedTransaction {
+    fn get_checked<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
+        if self.may_recall(key) {
+            Read::later(self.get_recalling(key, mode))
+        } else {
+            self.get_leased(key, mode)
+        }
+    }
+
     fn get_leased<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
         if self.elsewhere.is_some() {
             return Read::later(self.get_shared(key, mode));
@@ -416,21 +424,26 @@ impl LeasedTransaction {
 #[async_trait]
 impl Transaction for LeasedTransaction {
     fn get<'a>(&'a mut self, key: &'a [u8], mode: ReadMode) -> Read<'a> {
-        if self.may_recall(key) {
-            Read::later(self.get_recalling(key, mode))
-        } else {
-            self.get_leased(key, mode)
+        if self.elsewhere.is_none() && key.starts_with(&inode::PREFIX) && self.inner.is_remote() {
+            return Read::later(async move {
+                self.prefetch(vec![key.to_vec()].into()).await?;
+                self.get_checked(key, mode).await
+            });
         }
+        self.get_checked(key, mode)
     }
 
     fn is_remote(&self) -> bool {
         self.inner.is_remote()
     }
 
-    async fn prefetch(&mut self, reads: Reads) -> Result<(), KvError> {
+    async fn prefetch(&mut self, mut reads: Reads) -> Result<(), KvError> {
         match self.elsewhere {
             Some(_) => self.prefetch_shared(reads).await,
-            None => self.inner.prefetch(reads).await,
+            None => {
+                delegated::add_delegations(&mut reads);
+                self.inner.prefetch(reads).await
+            }
         }
     }
 

@@ -66,9 +66,8 @@ async fn run_commands(real: &Real, attribute_bytes: usize) {
         .restore_trash(data, TrashOptions::default(), drop)
         .await;
     assert_eq!(done.unwrap().restored, u64::from(NAMES) + 1);
-    // A page of the trash has only 26 names, and the tree is read twice. A server without peers
-    // also reads the delegations by themselves.
-    ended("trash restore", 5 * NAMES / 2);
+    // A page of the trash has only 26 names, and the tree is read twice.
+    ended("trash restore", 2 * NAMES);
     remove().await;
     ended("remove-tree", NAMES);
     assert!(

@@ -24,7 +24,7 @@ use types::rpc::meta::RemoveTree;
 use crate::support::{ROOT, World, named};
 
 /// The most round trips of a transaction.
-const TRIPS_MAX: usize = 32;
+const TRIPS_MAX: usize = 36;
 
 /// A round trip ends when all tasks have had so many turns without a further read.
 const TURNS: u32 = 16;

@@ -37,10 +37,13 @@ fn a_tree_survives_two_storage_crashes() {
 
     cluster.start("storage-2");
     cluster.wait_all_serving();
+    // Otherwise one round of the prober could wait through both outages.
+    let first = prober.expect_no_error(STALL_LIMIT);
+    let prober = Prober::start(&cluster.mount().join("second-probe"));
     cluster.kill("storage-1");
     tree::expect_equal(&source, &copied);
 
-    let longest = prober.expect_no_error(STALL_LIMIT);
+    let longest = first.max(prober.expect_no_error(STALL_LIMIT));
     run::note(&format!("longest stall {:.2} s", longest.as_secs_f64()));
     // Reads from the disks of the other two nodes, not from the caches of this machine.
     cluster.remount();

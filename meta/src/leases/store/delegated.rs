@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use kv::{KvError, ReadMode};
+use kv::{KvError, ReadMode, Reads};
 use smallvec::SmallVec;
 use types::{
     id::InodeId,
@@ -21,7 +21,7 @@ use crate::{
     error::MetaError,
     leases::{delegations::Waited, recall::RECALL_LIMIT},
     store::{
-        dentry, inode,
+        dentry, directory_times, inode,
         server::delegation::{self, EpochState, Holder, Holdings},
         split_inode_key,
     },
@@ -76,6 +76,17 @@ impl Met {
 
 /// The holdings that a transaction has read, by their groups.
 pub(super) type Groups = SmallVec<(u64, Holdings), 2>;
+
+/// Adds the delegations of the inodes and directories that are about to be read.
+pub(super) fn add_delegations(reads: &mut Reads) {
+    let prefixes = [inode::PREFIX, dentry::PREFIX, directory_times::PREFIX];
+    let ids = reads
+        .keys
+        .iter()
+        .filter_map(|key| prefixes.iter().find_map(|it| split_inode_key(*it, key)));
+    let groups = BTreeSet::from_iter(ids.map(|(id, _)| Unit::of_file(id).group()));
+    reads.keys.extend(groups.into_iter().map(delegation::key));
+}
 
 impl Author {
     /// Whether the request may change the units of an epoch without a recall.

@@ -19,13 +19,13 @@ use types::{
     timeouts::META_ATTEMPT_LIMIT,
 };
 
-use super::{Author, LeasedTransaction, Scope, as_kv};
+use super::{Author, LeasedTransaction, Scope, as_kv, delegated::add_delegations};
 use crate::{
     leases::{recall::RECALL_LIMIT, removes, shared::Pending},
     metrics,
     store::{
         dentry, directory_times, inode,
-        server::{delegation, leased, leased::Home, mark, process::State},
+        server::{leased, leased::Home, mark, process::State},
         session, split_inode_key,
     },
 };
@@ -72,6 +72,7 @@ impl LeasedTransaction {
 
     /// Adds the marks and sessions that belong to these keys.
     pub(super) async fn prefetch_shared(&mut self, mut reads: Reads) -> Result<(), KvError> {
+        add_delegations(&mut reads);
         let author = self.scope.author;
         let is_of_directory = |key: &Vec<u8>| {
             inode_of(dentry::PREFIX, key).or_else(|| inode_of(directory_times::PREFIX, key))
@@ -95,11 +96,6 @@ impl LeasedTransaction {
                 .or_default()
                 .push(file)
         });
-        let ids = directories
-            .iter()
-            .chain(neighbourhoods.values().map(|files| &files[0]));
-        let groups = BTreeSet::from_iter(ids.map(|id| Unit::of_file(*id).group()));
-        reads.keys.extend(groups.into_iter().map(delegation::key));
         if author.is_none_or(|author| !author.is_read) {
             let groups = neighbourhoods.values().map(|files| Unit::of_file(files[0]));
             let units = directories.into_iter().map(Unit::Directory).chain(groups);

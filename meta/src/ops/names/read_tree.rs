@@ -161,7 +161,14 @@ async fn has_other_holder(
     ctx: &Context<'_>,
     units: impl IntoIterator<Item = Unit>,
 ) -> Result<bool, MetaError> {
-    for unit in Vec::from_iter(units) {
+    let units = Vec::from_iter(units);
+    if txn.is_remote() {
+        let keys = units
+            .iter()
+            .map(|it| store::server::delegation::key(it.group()));
+        txn.prefetch(Vec::from_iter(keys).into()).await?;
+    }
+    for unit in units {
         let holdings =
             store::server::delegation::load(txn, unit.group(), ReadMode::Snapshot).await?;
         if holdings

@@ -17,7 +17,10 @@ use types::{
     rpc::meta::ReservedIds,
 };
 
-use crate::{error::MetaError, store::table::Table};
+use crate::{
+    error::MetaError,
+    store::{inode_key, table::Table},
+};
 
 /// The holdings by the first id of their group.
 pub const GROUPS: Table<InodeId, Holdings> = Table::new(*b"DLGN");
@@ -159,8 +162,9 @@ pub async fn load(
     group: u64,
     mode: ReadMode,
 ) -> Result<Holdings, MetaError> {
-    Ok(GROUPS
-        .load(txn, first_id(group), mode)
+    // Nearly each transaction reads this, so the key is not allocated.
+    let key = inode_key(GROUPS.prefix, first_id(group));
+    Ok(crate::store::table::load(txn, &key, mode)
         .await?
         .unwrap_or_default())
 }
