@@ -63,6 +63,8 @@ def count_zeros(name):
 def is_disturbed(name):
     file = os.open(os.path.join(W, name), os.O_RDWR | os.O_CREAT)
     writer.submit(os.pwrite, file, b"a" * 3000, 0).result()
+    # Otherwise the buffered bytes would be stored after the truncate (protocol CL13).
+    os.fsync(file)
     os.truncate(os.path.join(V, name), SHORT)
     # A thread is blocked until the child of its vfork starts a program. This child first waits for a fifo.
     os.mkfifo(fifo := os.path.join(W, f"{name}.fifo"))
