@@ -13,6 +13,7 @@
 mod busy;
 mod delegations;
 mod earlier;
+mod grace;
 mod homes;
 mod marks;
 mod questions;
@@ -287,7 +288,7 @@ impl LeaseServer {
             crate::metrics::leases(table.held);
             (
                 begun,
-                if table.earlier.awaits(client, now) {
+                if table.awaits(client, now) {
                     SHORT_POLL_WAIT
                 } else {
                     POLL_WAIT
@@ -428,6 +429,18 @@ impl LeaseServer {
         }
     }
 
+    /// Waits until the clients that have lost their terms in an outage have asked for their open
+    /// files.
+    async fn until_grace_ends(&self, began: Instant) {
+        loop {
+            let confirmed = pin!(self.confirmed.notified());
+            let Some(end) = self.table.lock().grace_end(began, self.env.now()) else {
+                return;
+            };
+            let _confirmed = self.env.timeout_at(end, confirmed).await.is_ok();
+        }
+    }
+
     /// Tells all other clients what is about to change. Returns when none of them uses it any more.
     /// `is_foreign` says that another server makes the change.
     pub(crate) async fn announce(
@@ -437,14 +450,15 @@ impl LeaseServer {
         is_foreign: bool,
     ) -> Announced<'_> {
         let (client, unexpected) = (client_of(author), unexpected(author, &facts));
-        let (is_private, misses_clients) = {
+        let (is_private, in_grace) = {
             let mut table = self.table.lock();
             table.recent.begin(client, &facts);
             table.recent.begin(None, &unexpected);
             let is_private =
                 !is_foreign && unexpected.is_empty() && table.is_private(client, &facts);
-            let misses_clients = removes(&facts) && table.misses_clients(|| self.env.now());
-            (is_private, misses_clients)
+            let now = (removes(&facts) && table.valid_until.is_some()).then(|| self.env.now());
+            let in_grace = now.filter(|now| table.grace_end(*now, *now).is_some());
+            (is_private, in_grace)
         };
         let mut announced = Announced {
             leases: self,
@@ -455,9 +469,9 @@ impl LeaseServer {
             waited_since: None,
         };
         let facts = &announced.facts;
-        if misses_clients {
-            announced.waited_since = Some(self.env.now());
-            self.env.sleep(table::RETURN_TIME).await;
+        if let Some(began) = in_grace {
+            announced.waited_since = Some(began);
+            self.until_grace_ends(began).await;
         } else if is_private {
             return announced;
         }

@@ -25,6 +25,7 @@ use self::holders::LeaseHolder;
 use super::{
     busy::Busy,
     earlier::Earlier,
+    grace::{Grace, RETURN_TIME},
     marks::Marks,
     recent::Recent,
     silence::{Heard, Silence},
@@ -32,9 +33,6 @@ use super::{
 };
 use crate::{config::LEASES_MAX, leases::Opened, store::server::leased::Home};
 
-/// When terms have run out, clients need this long to get new ones, and to ask for their open files
-/// (protocol LE5).
-pub(super) const RETURN_TIME: Duration = Duration::from_millis(1500);
 /// How often the write leases of clients that are gone are removed, if no other client wants them.
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// A client with more notices that it has not confirmed gets no further term.
@@ -182,8 +180,8 @@ pub(super) struct Table {
     pub(super) process: Option<ProcessId>,
     /// No term is begun or prolonged after this time.
     pub(super) valid_until: Option<Instant>,
-    /// When it was last prolonged too late.
-    resumed: Option<Instant>,
+    /// Set when it was last prolonged too late.
+    grace: Option<Grace>,
     /// The server is about to end, and grants no leases.
     pub(super) is_ending: bool,
     pub(super) homes: BTreeMap<ClientId, Known>,
@@ -210,7 +208,7 @@ impl Table {
             marks: None,
             process: Some(process),
             valid_until: None,
-            resumed: None,
+            grace: None,
             is_ending: false,
             homes: BTreeMap::new(),
         }
@@ -219,20 +217,27 @@ impl Table {
     /// Prolongs the time in which terms are granted.
     pub(super) fn renew(&mut self, until: Instant, now: Instant) {
         if self.valid_until.replace(until).is_some_and(|it| it <= now) {
-            self.resumed = Some(now);
+            let clients = || self.homes.keys().copied().collect();
+            self.grace = Some(Grace::begin(self.marks.is_none().then(clients), now));
         }
     }
 
-    /// Whether clients may have lost their terms because this server could not grant any, and have
-    /// not asked for their open files again.
-    pub(super) fn misses_clients(&self, now: impl FnOnce() -> Instant) -> bool {
+    /// Until when a removal that has waited since `began` waits for clients that may have lost
+    /// their terms because this server could not grant any.
+    pub(super) fn grace_end(&self, began: Instant, now: Instant) -> Option<Instant> {
         // On a shared store, they may have turned to other servers.
         let has_clients = self.marks.is_some() || !self.homes.is_empty();
-        let Some(until) = self.valid_until.filter(|_| has_clients) else {
-            return false;
+        let end = if self.valid_until.filter(|_| has_clients)? <= now {
+            began + RETURN_TIME
+        } else {
+            self.grace.as_ref()?.end()?
         };
-        let now = now();
-        until <= now || self.resumed.is_some_and(|at| at + RETURN_TIME > now)
+        (end > now).then_some(end)
+    }
+
+    /// Whether removals wait until this client says that it has asked for its open files.
+    pub(super) fn awaits(&self, client: ClientId, now: Instant) -> bool {
+        self.earlier.awaits(client, now) || self.grace.iter().any(|it| it.awaits(client, now))
     }
 
     /// Until when the removal of these files waits for holders that may be turning to another
@@ -280,6 +285,11 @@ impl Table {
                 self.earlier.note_asked(client);
             }
             term.confirm(request.confirmed, now);
+            if let Some(grace) = &mut self.grace
+                && (request.ends || request.has_asked && !term.is_last)
+            {
+                grace.note_returned(client);
+            }
             if request.ends {
                 (term.until, term.has_ended) = (now, true);
                 self.forget_ended(now);

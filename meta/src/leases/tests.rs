@@ -426,6 +426,42 @@ async fn after_an_orderly_end_only_removals_wait_until_the_clients_have_asked_fo
     assert!(removal.now_or_never().is_some());
 }
 
+/// Checks protocol LE5.
+#[tokio::test(start_paused = true)]
+async fn after_an_outage_removals_wait_only_until_all_clients_have_asked_for_their_open_files() {
+    for returning in [&[READER][..], &[READER, WRITER]] {
+        let env = Env::seeded(1);
+        let leases = LeaseServer::new(&env);
+        leases.set_valid_until(env.now() + TERM);
+        let old = Client::new(&leases, READER).await.last.term;
+        Client::new(&leases, WRITER).await;
+        env.sleep(2 * TERM).await;
+        leases.set_valid_until(env.now() + TERM);
+        let resumed = env.now();
+        let ask = |client, term| {
+            let request = FollowRequest {
+                term,
+                has_asked: true,
+                ..FollowRequest::default()
+            };
+            leases.renew(client, request)
+        };
+        let mut removal = pin!(leases.change(author(WRITER), vec![Fact::File(InodeId(7))]));
+        for client in returning.iter().rev() {
+            // What a client has asked for in a term that is over protects nothing.
+            let term = ask(*client, old).await.term;
+            assert!(removal.as_mut().now_or_never().is_none());
+            drop(ask(*client, term).now_or_never());
+        }
+        removal.await;
+        let expected = match returning {
+            [_] => grace::RETURN_TIME,
+            _ => Duration::ZERO,
+        };
+        assert_eq!(env.now() - resumed, expected);
+    }
+}
+
 /// Protocol MS9. Seed 17102 of the simulation with three servers has read old bytes.
 #[tokio::test(start_paused = true)]
 async fn an_old_lease_of_the_reader_does_not_hide_that_of_a_writer_that_has_moved() {
