@@ -71,25 +71,30 @@ def until(what, look, limit=60, pause=0.002):
     return found
 
 
-def start_substitute(directory):
-    """Starts the substitute for FoundationDB, for all programs that are started later. Returns the file of its settings."""
-    subprocess.Popen([Path(PROGRAM).with_name("penstock-fdb-substitute"), directory])
-    until("the substitute", (directory / "fdb.cluster").exists)
+def start_foundationdb(directory, server=TOP / "tests/tools/foundationdb"):
+    """Starts FoundationDB for all programs that are started later. It is the substitute unless a real server is installed."""
+    subprocess.Popen([server, directory], env=os.environ | {"PENSTOCK_BIN": PROGRAM})
+    until("FoundationDB", (directory / "fdb.cluster").exists)
     os.environ.update(FDB_CLUSTER_FILE=str(directory / "fdb.cluster"), LD_LIBRARY_PATH=str(directory))
+
+
+def start_substitute(directory):
+    """Starts the substitute for FoundationDB, for tests that inject its faults. Returns the file of its settings."""
+    start_foundationdb(directory, Path(PROGRAM).with_name("penstock-fdb-substitute"))
     return directory / "settings"
 
 
 def start_cluster(data, *options):
     """Runs `penstock dev up` in a new directory. Returns the cluster file.
 
-    With SUITE_STORE=chains or fdb, it has three metadata servers. FoundationDB is that of FDB_CLUSTER_FILE, or else the substitute.
+    With SUITE_STORE=chains or fdb, it has three metadata servers. FoundationDB is that of FDB_CLUSTER_FILE, or else a new one.
     A `--kv` among the options takes precedence.
     """
     store = None if "--kv" in options else os.environ.get("SUITE_STORE")
     if store:
         options += ("--kv", store, "--meta", "3")
     if store == "fdb" and "FDB_CLUSTER_FILE" not in os.environ:
-        start_substitute(Path(f"{data}-fdb"))
+        start_foundationdb(Path(f"{data}-fdb"))
     up = [PROGRAM, "dev", "up", "--data", data, *options]
     if FACTOR > 1:
         # The first start only writes the configuration.

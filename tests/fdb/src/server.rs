@@ -5,7 +5,7 @@
 //!
 //! | name | meaning |
 //! | --- | --- |
-//! | `read_us`, `commit_us` | how long a read or a read version, and a commit take |
+//! | `read_us`, `commit_us` | how long a read or a read version, and a commit take; the defaults are 500 and 2000 |
 //! | `read_versions_per_second` | throttles all transactions except those with the priority `system_immediate`; 0 means no limit |
 //! | `away` | with 1, no request is handled |
 //! | `away_for` | the same for one client only, by the order of connections from 1 |
@@ -40,6 +40,11 @@ use crate::{
 /// How often the settings are read.
 const SETTINGS_EVERY: Duration = Duration::from_millis(50);
 
+/// The latencies of a lightly loaded cluster. Without them, tests would not show what a round trip
+/// costs.
+const READ_LATENCY: Duration = Duration::from_micros(500);
+const COMMIT_LATENCY: Duration = Duration::from_millis(2);
+
 /// A request, its number, and where its reply goes.
 type Asked = (Request, u64, Client);
 
@@ -63,10 +68,12 @@ struct Settings {
 
 impl Settings {
     fn load(file: &Path) -> Self {
-        let (text, mut settings) = (
-            fs::read_to_string(file).unwrap_or_default(),
-            Self::default(),
-        );
+        let text = fs::read_to_string(file).unwrap_or_default();
+        let mut settings = Self {
+            read: READ_LATENCY,
+            commit: COMMIT_LATENCY,
+            ..Self::default()
+        };
         for line in text.lines() {
             match line
                 .split_once(' ')

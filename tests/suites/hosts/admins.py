@@ -10,7 +10,7 @@ from pathlib import Path
 
 from aging import Measured
 from machine import attempt
-from suite import PROGRAM, TOP, admin, penstock, put, run, start_substitute, status, until
+from suite import PROGRAM, TOP, admin, penstock, put, run, start_foundationdb, status, until
 
 lines_run = []
 
@@ -139,7 +139,7 @@ def managers(cluster):
 
 
 def admins_at_once():
-    start_substitute(Path(tempfile.mkdtemp()))
+    start_foundationdb(Path(tempfile.mkdtemp()))
     with Measured("--storage", "5", "--bucket", "--mgmtd", "3", mover=dict(upload_after_s=1)) as cluster:
         put(cluster.mount / "kept", content := os.urandom(20 << 20))
         for step in settings_and_lists, keys, files, chains, nodes, namespace, managers:

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from aging import Measured
-from suite import PYTHON, penstock, put, run, start_substitute
+from suite import PYTHON, penstock, put, run, start_foundationdb
 
 FILES = 200
 CHANGES = "create mkdir symlink link unlink rmdir rename open close sync set_attr set_xattr remove_xattr reserve thaw".split()
@@ -61,7 +61,7 @@ def make_sources():
 
 def programs():
     make_sources()
-    start_substitute(Path("substitute").resolve())
+    start_foundationdb(Path("fdb").resolve())
     contents = lambda top: sorted(it.read_bytes() for it in top.rglob("*.py"))
     for store in "chains", "fdb":
         with Measured("--kv", store) as cluster:

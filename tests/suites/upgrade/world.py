@@ -5,7 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from suite import PROGRAM, Cluster, has_ended, run, start_substitute, until
+from suite import PROGRAM, Cluster, has_ended, run, start_foundationdb, until
 
 OLD, NEW = os.environ["SUITE_OLD"], PROGRAM
 # The shapes differ in more than the store, so that one and several servers of a role, and open and protected clusters, are all upgraded.
@@ -44,7 +44,7 @@ class World(Cluster):
         self.file, self.mount, self.bucket = self.dir / "cluster.toml", self.dir / "mnt", self.dir / "bucket"
         os.environ["PENSTOCK_CLUSTER"] = str(self.file)
         if store == "fdb":
-            start_substitute(Path("fdb").absolute())
+            start_foundationdb(Path("fdb").absolute())
         self.dev("up", "--kv", store, "--chains", 3, *SHAPES[store], *options)
 
     def penstock(self, *words):
