@@ -19,6 +19,8 @@ MIB = 1 << 20
 
 def sync(directory):
     run("sync", "--file-system", directory)
+    # Linux 7.3 and older pass only this one to a FUSE mount.
+    run("sync", directory)
 
 
 def clone(directory):

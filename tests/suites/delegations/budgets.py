@@ -6,7 +6,10 @@ Batches also leave by the clock, so a program has more of them on a busy machine
 import multiprocessing
 import os
 import random
+import shutil
+import sys
 import time
+import zipfile
 from collections import Counter
 from functools import cache, partial
 from pathlib import Path
@@ -15,6 +18,7 @@ from hosts import Program, new_hosts
 from suite import IS_LONG, SEED, fileset, penstock, run
 
 FILES, FILES_PER_DIRECTORY, LENGTH = 3000, 20, 8192
+WHEEL = "tree-1-py3-none-any.whl"
 COLUMNS = ["awaited commits", "metadata RPCs", "storage RPCs"]
 # The limits for each file, in the order of `COLUMNS`.
 CREATE, COPY, REMOVE = (0.01, 0.05, 0), (0.02, 0.1, 0.3), (0.03, 0.05, 0)
@@ -43,7 +47,17 @@ def sources():
         (top / "tree" / path).write_bytes(choices.randbytes(16) * (LENGTH // 16))
     git = "git --git-dir ../git -c user.name=test -c user.email=test@example.org"
     archives = f"tar -cf ../tree.tar .; zip -qr ../tree.zip .; git init -q --bare ../git; {git} --work-tree . add .; {git} --work-tree . commit -qm tree; {git} gc -q"
-    run("sh", "-ec", f"cd {top}/tree; {archives}")
+    run("sh", "-ec", f"cd {top}/tree; {archives}; find . | cpio -o --quiet >../tree.cpio")
+    shutil.copytree(top / "tree", top / "package")
+    control = "Package: tree\nVersion: 1\nArchitecture: all\nMaintainer: test\nDescription: files\n"
+    (top / "package/DEBIAN").mkdir(0o755)
+    (top / "package/DEBIAN/control").write_text(control)
+    run("dpkg-deb", "-Znone", "--build", top / "package", top / "tree.deb")
+    shutil.copy(top / "tree.zip", top / WHEEL)
+    with zipfile.ZipFile(top / WHEEL, "a") as wheel:
+        wheel.writestr("tree-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tree\nVersion: 1\n")
+        wheel.writestr("tree-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("tree-1.dist-info/RECORD", "".join(f"{it},,\n" for it in [*paths(), *wheel.namelist()[-2:], "tree-1.dist-info/RECORD"]))
     return top
 
 
@@ -52,6 +66,12 @@ def create_tree(top):
         if number % FILES_PER_DIRECTORY == 0:
             (top / path.parent).mkdir()
         os.close(os.open(top / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+
+
+def install_with_uv(cache, top):
+    """It unpacks the wheel into its cache. It links the files from there if it can, and copies them otherwise."""
+    uv = [sys.executable, "-m", "uv", "--quiet", "--offline", "--cache-dir", cache]
+    run(*uv, "pip", "install", "--no-index", "--target", top, sources() / WHEEL)
 
 
 def loads(source):
@@ -64,6 +84,14 @@ def loads(source):
         "rsync -a": (COPY, lambda top: run("rsync", "-a", source / "tree", top)),
         "unzip": (COPY, lambda top: run("unzip", "-q", source / "tree.zip", "-d", top)),
         "split": (COPY, lambda top: run("split", "-a", 4, "-n", FILES, source / "tree.tar", top / "part")),
+        "pip": (COPY, lambda top: run(sys.executable, "-m", "pip", "install", "--no-index", "--no-compile", "--prefix", top, source / WHEEL)),
+        "uv": (COPY, partial(install_with_uv, source / "cache")),
+        # Each file is in the cache and in the target.
+        "uv with links": ([2 * it for it in COPY], lambda top: install_with_uv(top / "cache", top / "target")),
+        "rclone copy": (COPY, lambda top: run("rclone", "--config", "", "copy", source / "tree", top)),
+        "cpio": (COPY, lambda top: run("cpio", "-idm", "--quiet", "-D", top, "-F", source / "tree.cpio")),
+        "dpkg-deb": (COPY, lambda top: run("dpkg-deb", "-x", source / "tree.deb", top)),
+        "copytree": (COPY, lambda top: shutil.copytree(source / "tree", top / "tree")),
         "rm -rf": (REMOVE, lambda top: run("rm", "-rf", top.with_name("tar"))),
     }
 

@@ -3,6 +3,7 @@
 A program stops or kills its own mount, so that the fault follows a call before the log can be committed.
 """
 
+import ctypes
 import errno
 import itertools
 import multiprocessing
@@ -23,6 +24,8 @@ KINDS = ["excl", "mkdir", "link"]
 # The call after which the first host is stopped.
 MOMENTS = ["lock", "read", "unlock"]
 INCREMENTS = 10
+# So many milliseconds after `syncfs`, so many hosts die.
+SYNCFS_DELAYS_MS, SYNCFS_HOSTS = [0, 5, 10, 20], 4
 RESULT = random.Random(1).randbytes(100_000)
 
 
@@ -215,6 +218,36 @@ def closed_and_renamed(cluster):
                 yield f"close, rename and {name} have succeeded, and the file is missing or wrong"
 
 
+def syncfs_and_die(host, directory, delay_ms):
+    """Returns whether the kernel passes `syncfs` to the mount."""
+    syncfs, descriptor = ctypes.CDLL(None).syncfs, os.open(host.dir, os.O_RDONLY)
+    assert syncfs(descriptor) == 0
+    is_passed = host.counters("fuse_request_seconds_count")["syncfs"] > 0
+    directory.mkdir()
+    for _ in range(10):
+        get_delegation(directory)
+    (directory / "result.tmp").write_bytes(RESULT)
+    os.rename(directory / "result.tmp", directory / "result")
+    assert syncfs(descriptor) == 0
+    time.sleep(delay_ms / 1000)
+    host.die()
+    return is_passed
+
+
+def after_syncfs(cluster):
+    """Where the kernel keeps `syncfs` from the mount, this shows how soon afterwards a copy is stored."""
+    delays, stored = SYNCFS_DELAYS_MS * SYNCFS_HOSTS, dict.fromkeys(SYNCFS_DELAYS_MS, 0)
+    with new_hosts(len(delays)) as hosts:
+        passed = [Program(syncfs_and_die, host, host.dir / host.dir.name, delay).result() for host, delay in zip(hosts, delays)]
+        for host, delay, is_passed in zip(hosts, delays, passed):
+            path = cluster.mount / host.dir.name / "result"
+            exists = not error_of(path.stat)
+            stored[delay] += exists
+            if (exists or is_passed) and (not exists or path.read_bytes() != RESULT):
+                yield f"{delay} ms after close, rename and syncfs, the file is missing or wrong"
+    print(f"  the kernel passes syncfs on: {all(passed)}; of {SYNCFS_HOSTS} last files, stored after so many ms: {stored}")
+
+
 def lose_a_name(host, directory, steps):
     """Wins a name in memory, and is stopped. Returns the errors of a write through an older descriptor, before and after `mount --replace`."""
     old = os.open(host.dir / "old", os.O_WRONLY | os.O_CREAT)
@@ -268,4 +301,4 @@ def fence(cluster):
 
 
 ALL = {f"counters-{pause}": partial(counters, pause) for pause in PAUSES}
-ALL |= {"synced": synced, "closed-and-renamed": closed_and_renamed, "fence": fence}
+ALL |= {"synced": synced, "closed-and-renamed": closed_and_renamed, "syncfs": after_syncfs, "fence": fence}
