@@ -73,6 +73,11 @@ impl Batch<'_> {
         (self.request.first..).zip(&self.request.entries)
     }
 
+    /// Whether further changes of the mount could fail although it expects them to succeed.
+    fn must_pause(&self, ctx: &Context<'_>) -> bool {
+        ctx.is_short || self.request.grant.as_ref() != ctx.caller.grant.as_deref()
+    }
+
     async fn run_in_epoch(
         &self,
         txn: &mut dyn Transaction,
@@ -82,7 +87,7 @@ impl Batch<'_> {
             txn.prefetch(self.reads(ctx)).await?;
         }
         let mut reply = WriteBackReply {
-            is_short: ctx.is_short,
+            must_pause: self.must_pause(ctx),
             now_ns: ctx.now_ns,
             ..WriteBackReply::default()
         };
@@ -192,7 +197,7 @@ impl Batch<'_> {
             if let Some((_, reason)) = failed.as_ref().filter(|it| it.0 == number) {
                 return Ok(Some(reason.clone()));
             }
-            let may_get = ledger.epoch.state == EpochState::Live && !ctx.is_short;
+            let may_get = ledger.epoch.state == EpochState::Live && !self.must_pause(ctx);
             let result = match entry {
                 LogEntry::Change(deferred) => {
                     change(txn, ctx, ledger, deferred, number - self.request.first).await

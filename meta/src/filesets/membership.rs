@@ -10,6 +10,7 @@ use types::{
     fileset::{Destination, FilesetId, Membership, Policy, Schedule},
     id::InodeId,
     inode::{FileKind, Inode, InodeData},
+    lease::Unit,
     limit::LimitId,
 };
 
@@ -29,6 +30,7 @@ use crate::{
             tasks::Task,
             work::{self, Work},
         },
+        server::delegation,
     },
 };
 
@@ -123,17 +125,32 @@ pub(crate) async fn set(
     inode.rare.edit().membership = new;
     store::inode::store(txn, inode);
     work::note_unfilled(txn, inode);
-    for id in joined
-        .iter()
-        .filter(|_| inode.kind() == FileKind::Directory)
-    {
-        work::store(txn, *id, Work::Walk, inode.id, b"");
+    if inode.kind() == FileKind::Directory && !joined.is_empty() {
+        note_joined(txn, inode.id, &joined).await?;
     }
     // It has no entries in its new filesets that would have to be removed.
     if store::session::is_busy(txn, inode).await? {
         writers::update(txn, inode).await?;
     }
     Ok(joined)
+}
+
+/// Enters a directory into the work of the filesets that it has joined.
+async fn note_joined(
+    txn: &mut dyn Transaction,
+    directory: InodeId,
+    joined: &[FilesetId],
+) -> Result<(), MetaError> {
+    // Its holder can rename it without a recall (protocol DG3). The commit reads this for conflict.
+    let unit = Unit::Directory(directory);
+    let holdings = delegation::load(txn, unit.group(), ReadMode::Snapshot).await?;
+    for id in joined {
+        work::store(txn, *id, Work::Walk, directory, b"");
+        if holdings.holder_of(unit).is_some() {
+            work::store(txn, *id, Work::Delegated, directory, b"");
+        }
+    }
+    Ok(())
 }
 
 /// To be called when an inode has got another name in `directory`, or has moved there from the

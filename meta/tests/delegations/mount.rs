@@ -50,6 +50,8 @@ pub(crate) struct Mount<'a> {
     pub(super) server: Option<Arc<Namespace>>,
     client: ClientId,
     pub(super) grant: Option<Arc<Grant>>,
+    /// What the mount takes for its grant, if it has not learnt of the present one.
+    pub(super) outdated_grant: Option<Grant>,
     pub(super) epoch: u64,
     /// The number of the first entry that is not known to be committed.
     pub(super) next: u64,
@@ -75,6 +77,7 @@ impl<'a> Mount<'a> {
             server: None,
             client: ClientId(client),
             grant: None,
+            outdated_grant: None,
             epoch: 1,
             next: 1,
             recalled: Vec::new(),
@@ -138,6 +141,7 @@ impl<'a> Mount<'a> {
             first,
             entries,
             is_ending: false,
+            grant: (self.outdated_grant.clone()).or_else(|| self.grant.as_deref().cloned()),
         };
         let (server, caller) = (self.server(), self.caller(self.epoch));
         let sent = server.write_back(&caller, self.world.deadline(), &request);

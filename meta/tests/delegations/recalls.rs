@@ -7,7 +7,7 @@ use types::{
     lease::{TERM, Unit},
     rpc::meta::{
         At, AttrChange, Create, CreateSnapshot, DeferredChange, FilesetChange, LogEntry, Lookup,
-        SetFileset,
+        Rename, RenameMode, SetFileset,
     },
     status::StatusCode,
     user::Identity,
@@ -16,7 +16,7 @@ use types::{
 use super::mount::{Mount, create_entry, entry, name_of, one_server};
 use crate::{
     check::check,
-    support::{ROOT, create, named, set_attr, unlink},
+    support::{ROOT, create, named, rename, set_attr, unlink},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -41,6 +41,17 @@ async fn the_reads_of_another_client_recall_and_see_the_log() {
         mount.recalled.dedup();
         assert_eq!(mount.recalled, [Unit::Directory(top), Unit::of_file(file)]);
     }
+}
+
+/// An application can pass the handle of a new file to another host (`name_to_handle_at`).
+#[tokio::test(start_paused = true)]
+async fn a_read_of_a_reserved_id_recalls_and_finds_the_new_file() {
+    let (world, top) = one_server().await;
+    let mut mount = Mount::new(&world, 1).await;
+    let [file] = mount.begin(top).await;
+    let log = vec![create_entry(top, file)];
+    let found = mount.serve(log, Box::pin(world.get(file))).await;
+    assert_eq!(found.map(|it| it.id), Ok(file));
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,12 +98,23 @@ async fn a_change_of_the_holder_recalls_unless_it_names_the_epoch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_has_the_log_of_a_delegated_directory() {
+    take_snapshot_with_log(false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_has_the_log_of_a_directory_that_its_holder_has_moved_in() {
+    take_snapshot_with_log(true).await;
+}
+
+async fn take_snapshot_with_log(is_moved: bool) {
     let (world, top) = one_server().await;
     let snapshot = |name: &str| At {
         directory: top,
         what: name.as_bytes().to_vec(),
     };
-    let inner = world.mkdir(top, "inner").await;
+    let inner = world
+        .mkdir(if is_moved { ROOT } else { top }, "inner")
+        .await;
     let what = (FilesetChange::default(), "/top".to_owned());
     world
         .run::<SetFileset>(At {
@@ -104,13 +126,17 @@ async fn a_snapshot_has_the_log_of_a_delegated_directory() {
     world.run::<CreateSnapshot>(snapshot("old")).await.unwrap();
     let mut mount = Mount::new(&world, 1).await;
     let [file] = mount.begin(inner).await;
+    if is_moved {
+        let request = rename((ROOT, "inner"), (top, "inner"), RenameMode::NoReplace);
+        mount.run::<Rename>(request).await.unwrap();
+    }
     let taking = Box::pin(world.run::<CreateSnapshot>(snapshot("new")));
     let log = vec![create_entry(inner, file)];
     mount.serve(log, taking).await.unwrap();
     assert!(mount.recalled.contains(&Unit::Directory(inner)));
     mount.send(vec![LogEntry::End]).await;
     mount.leave().await;
-    for (name, count) in [("old", 0), ("new", 1)] {
+    for (name, count) in [("old", 0), ("new", 1)].into_iter().skip(is_moved.into()) {
         let mut directory = top;
         for part in [".snapshots", name, "inner"] {
             directory = world.lookup(directory, part).await.unwrap().id;

@@ -263,6 +263,22 @@ async fn a_directory_that_the_client_may_not_write_is_not_delegated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_mount_gets_nothing_until_it_knows_its_new_grant() {
+    let (world, _) = one_server().await;
+    let all = world.mkdir_as(&Identity::root(), ROOT, "all", 0o777).await;
+    let mut mount = Mount::new(&world, 1).await;
+    mount.grant = Some(Arc::new(Grant::default()));
+    for outdated_grant in [Some(limited_to(all)), None] {
+        let is_outdated = outdated_grant.is_some();
+        mount.outdated_grant = outdated_grant;
+        let entries = vec![LogEntry::Acquire(Unit::Directory(all), all)];
+        let reply = mount.commit(entries).await;
+        assert_eq!(reply.must_pause, is_outdated);
+        assert_eq!(reply.acquired.is_empty(), is_outdated);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_epoch_begins_during_an_upgrade() {
     let (world, top) = one_server().await;
     let mut mount = Mount::without_term(&world, 1);

@@ -198,6 +198,10 @@ impl Sender {
                 state.check_term(self.ctx.leases().unbroken_term(), now);
                 (state.batch(now), state.end_held_until(now))
             };
+            let batch = batch.map(|batch| WriteBackRequest {
+                grant: self.ctx.grant().as_deref().cloned(),
+                ..batch
+            });
             match (batch, held_until) {
                 (Some(batch), _) if self.send(&batch).await => {
                     backoff = Backoff::new(PAUSES[0], PAUSES[1])

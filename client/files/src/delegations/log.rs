@@ -14,7 +14,9 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 use types::{
     id::InodeId,
     layout::Layout,
-    rpc::meta::{Deferred, DeferredChange, LOG_BATCH_MAX, LogEntry, NewFile},
+    rpc::meta::{
+        Deferred, DeferredChange, Edit, EditChange, FileStep, LOG_BATCH_MAX, LogEntry, NewFile,
+    },
 };
 
 /// Entries are taken this long after the oldest one, or this long after the newest one.
@@ -31,6 +33,8 @@ const BYTES_MAX: usize = 64 << 20;
 const AGE_MAX: Duration = Duration::from_secs(1);
 /// The most entries `Reserve` in a batch.
 const RESERVES_MAX: usize = 16;
+/// The most bytes of a batch, by `Entry::encoded_length_max`. A request can have twice as many.
+const BATCH_BYTES_MAX: usize = 8 << 20;
 /// The last changes of so many inodes are remembered after their commit.
 const REMEMBERED: usize = 16_384;
 
@@ -91,6 +95,27 @@ impl Entry {
             },
             _ => None,
         }
+    }
+
+    /// No more bytes of a request belong to this entry.
+    fn encoded_length_max(&self) -> usize {
+        /// Enough for the longest ACL, or for the names and the target of a symlink.
+        const LARGE: usize = 5 << 10;
+        /// Enough for any other step of a file, and for the id of a group.
+        const STEP: usize = 512;
+        const GROUP: usize = 5;
+        let of_step = |step: &FileStep| match step {
+            FileStep::Edit(Edit {
+                change: EditChange::Acl(_),
+                ..
+            }) => LARGE,
+            _ => STEP,
+        };
+        let steps = self.file().into_iter().flat_map(|it| &it.steps);
+        let groups = self
+            .change()
+            .map_or(0, |it| it.identity.known_groups().len());
+        LARGE + groups * GROUP + steps.map(of_step).sum::<usize>()
     }
 
     fn bytes(&self) -> usize {
@@ -375,10 +400,12 @@ impl Log {
 
     /// The entries of the next batch. The first one follows the last committed one.
     pub(crate) fn batch(&self, may_end: bool) -> Vec<LogEntry> {
-        let mut reserves = 0;
+        let (mut reserves, mut bytes) = (0, 0);
         let ready = self.entries.iter().take(LOG_BATCH_MAX).take_while(|it| {
             reserves += usize::from(matches!(it.content, LogEntry::Reserve(_)));
+            bytes += it.encoded_length_max();
             it.stage == Stage::Ready
+                && bytes <= BATCH_BYTES_MAX
                 && reserves <= RESERVES_MAX
                 && (may_end || it.content != LogEntry::End)
         });

@@ -18,7 +18,7 @@ use super::{
     units::{RECENT, Units},
 };
 
-/// After a server has refused an epoch or ids, or has little space, nothing is deferred for this
+/// After a server has refused an epoch or ids, or asks for a pause, nothing is deferred for this
 /// long.
 const PAUSE: Duration = Duration::from_secs(5);
 
@@ -254,7 +254,7 @@ impl State {
         }
     }
 
-    /// The next batch, if entries are ready.
+    /// The next batch, if entries are ready. The sender adds the grant.
     pub(crate) fn batch(&self, now: Instant) -> Option<WriteBackRequest> {
         let entries = self.log.batch(self.end_held_until(now).is_none());
         (!entries.is_empty()).then(|| WriteBackRequest {
@@ -262,6 +262,7 @@ impl State {
             first: self.log.committed() + 1,
             entries,
             is_ending: matches!(self.phase, Phase::Ending { .. }),
+            grant: None,
         })
     }
 
@@ -305,7 +306,7 @@ impl State {
     }
 
     fn take_grants(&mut self, committed: &[Entry], reply: &WriteBackReply, now: Instant) {
-        let mut is_refused = reply.is_short;
+        let mut is_refused = reply.must_pause;
         for &Entry {
             number,
             ref content,

@@ -51,8 +51,9 @@ fn batches_and_their_replies() {
             LogEntry::End,
         ],
         is_ending: true,
+        grant: None,
     };
-    on_the_wire(&request, "02ac02040000050501050201070301");
+    on_the_wire(&request, "02ac0204000005050105020107030100");
     let ids = meta::ReservedIds {
         group: 7,
         next: 8,
@@ -64,7 +65,7 @@ fn batches_and_their_replies() {
         acquired: vec![(Unit::Directory(PARENT), vec![InodeId(4)])],
         reserved: vec![(6, ids)],
         credits: vec![(InodeId(4), Amount { bytes: 1, files: 2 })],
-        is_short: true,
+        must_pause: true,
         now_ns: 9,
     };
     on_the_wire(

@@ -117,14 +117,15 @@ impl LeasedTransaction {
     ) -> Result<Option<Bytes>, KvError> {
         let value = self.get_leased(key, mode).await?;
         match (&value, split_inode_key(inode::PREFIX, key)) {
-            (Some(value), Some((id, _))) => self.meet(id, value).await.map_err(as_kv)?,
+            (_, Some((id, _))) => self.meet(id, value.as_deref()).await.map_err(as_kv)?,
             (Some(_), None) => {}
-            (None, _) => self.met.note_names(key),
+            (None, None) => self.met.note_names(key),
         }
         Ok(value)
     }
 
-    async fn meet(&mut self, id: InodeId, value: &[u8]) -> Result<(), MetaError> {
+    /// Notes the delegation of an inode that was read. A missing one may be in the log of a mount.
+    async fn meet(&mut self, id: InodeId, value: Option<&[u8]>) -> Result<(), MetaError> {
         let group = id.0 / NEIGHBOURS;
         let index = match self.groups.iter().rposition(|it| it.0 == group) {
             Some(index) => index,
@@ -139,8 +140,14 @@ impl LeasedTransaction {
         if holdings.0.iter().all(|it| Some(it.holder.client) == reader) {
             return Ok(());
         }
-        let unit = match inode::decode_kind(value) {
-            Some(FileKind::Directory) => Unit::Directory(id),
+        let is_reserved = || {
+            holdings
+                .reserved()
+                .is_some_and(|it| it.1.layout_of(id).is_some())
+        };
+        let unit = match value.map(inode::decode_kind) {
+            None if !is_reserved() => return Ok(()),
+            Some(Some(FileKind::Directory)) => Unit::Directory(id),
             _ => Unit::Group(group),
         };
         if let Some(holder) = holdings

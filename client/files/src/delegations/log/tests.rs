@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use common::{buf::BufPool, env::Env};
-use types::{id::SessionId, inode::Modified, rpc::meta::FileStep};
+use types::{id::SessionId, inode::Modified, user::Groups};
 
 use super::*;
 use crate::delegations::tests::{DIRECTORY, FILE, MILLISECOND, create, layout, unlink};
@@ -275,5 +275,22 @@ fn an_inode_that_is_forgotten_counts_as_changed_for_older_replies() {
         let inode = InodeId(FILE.0 + number);
         assert!(log.has_changed_after(inode, number - 1));
         assert!(!log.has_changed_after(inode, count));
+    }
+}
+
+#[test]
+fn the_batches_of_a_user_with_the_most_groups_fit_into_requests() {
+    let (mut log, now) = (Log::after(0), Env::seeded(1).now());
+    for id in 0..100 {
+        let mut entry = unlink(DIRECTORY, InodeId(id));
+        if let LogEntry::Change(deferred) = &mut entry {
+            deferred.identity.groups = Groups::Known(vec![u32::MAX; 65_536]);
+        }
+        log.append(entry, None, now);
+    }
+    while !log.is_empty() {
+        let batch = next_batch(&mut log, now);
+        assert!(!batch.is_empty() && types::codec::encode_body(&batch).len() <= BATCH_BYTES_MAX);
+        log.remove_through(log.committed() + batch.len() as u64);
     }
 }

@@ -144,14 +144,14 @@ fn a_refused_epoch_only_pauses_the_mount() {
 
 #[test]
 fn refused_ids_or_a_short_namespace_end_the_epoch() {
-    for is_short in [false, true] {
+    for must_pause in [false, true] {
         let (mut state, now) = holding();
         state.log.append(LogEntry::Reserve(DIRECTORY), None, now);
         state.ids.note_asked(None, 2);
         let reply = WriteBackReply {
             committed: 2,
-            reserved: Vec::from_iter(is_short.then(|| (2, reserved(3)))),
-            is_short,
+            reserved: Vec::from_iter(must_pause.then(|| (2, reserved(3)))),
+            must_pause,
             ..WriteBackReply::default()
         };
         exchange(&mut state, &reply, now);

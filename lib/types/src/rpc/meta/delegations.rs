@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     extension::Tag,
+    grant::Grant,
     id::{ClientId, InodeId, SessionId},
     inode::{Inode, InodeData, Modified},
     layout::Layout,
@@ -38,6 +39,9 @@ pub struct WriteBackRequest {
     pub entries: Vec<LogEntry>,
     /// The epoch is about to end, so entries other than changes and `End` have no effect.
     pub is_ending: bool,
+    /// The grant by which the mount decides that a change succeeds. It learns of a new one later
+    /// than the servers do.
+    pub grant: Option<Grant>,
 }
 
 /// An entry of a write-back log.
@@ -192,8 +196,9 @@ pub struct WriteBackReply {
     pub reserved: Vec<(u64, ReservedIds)>,
     /// How much the mount may add to these quotas before it asks again (protocol DG14).
     pub credits: Vec<(InodeId, Amount)>,
-    /// The namespace has little space, so the mount must defer nothing more.
-    pub is_short: bool,
+    /// The mount must defer nothing for a while, because the namespace has little space, or the
+    /// mount's grant is outdated.
+    pub must_pause: bool,
     /// The time of the server, in nanoseconds since 1970.
     pub now_ns: u64,
 }
