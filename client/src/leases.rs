@@ -186,16 +186,15 @@ impl State {
         self.notices[slot(&implied)] = number;
     }
 
-    /// No own change of this fact has a higher number.
-    fn last_change(&self, fact: &Fact) -> u64 {
-        let hash = hash(fact);
+    /// No own change of the fact with this hash has a higher number.
+    fn last_change(&self, hash: u64) -> u64 {
         let [known, last, other] = self.changes[index(hash)];
         if known == hash { last } else { other }
     }
 
-    /// Notes an own change, and returns its number.
-    fn change(&mut self, fact: &Fact) -> u64 {
-        let (hash, number) = (hash(fact), self.next());
+    /// Notes an own change of the fact with this hash, and returns its number.
+    fn change(&mut self, hash: u64) -> u64 {
+        let number = self.next();
         let slot = &mut self.changes[index(hash)];
         *slot = [
             hash,
@@ -360,8 +359,9 @@ impl MetaLeases {
     /// How long a fact is still valid that was asked for at `since`.
     pub fn left(&self, fact: &Fact, since: Since) -> Duration {
         let (state, now) = (self.state.lock(), self.env.now());
-        let (own, lease) = (slot(fact), slot(&fact.lease()));
-        if state.last_change(fact) > since.changes {
+        let hash = hash(fact);
+        let (own, lease) = (index(hash), slot(&fact.lease()));
+        if state.last_change(hash) > since.changes {
             return Duration::ZERO;
         }
         match state.validity {
@@ -405,7 +405,7 @@ impl MetaLeases {
     pub fn is_outdated(&self, fact: &Fact, since: Since) -> bool {
         let (state, own) = (self.state.lock(), slot(fact));
         let notice = state.notices[own].max(state.notices[slot(&fact.lease())]);
-        state.last_change(fact) > since.changes || notice.max(state.forgotten) > since.notices
+        state.last_change(hash(fact)) > since.changes || notice.max(state.forgotten) > since.notices
     }
 
     /// Whether another client may have changed this fact since `Since::notified` returned this
@@ -451,7 +451,7 @@ impl MetaLeases {
 
     /// Whether this client has changed a fact since then, or may have.
     pub fn was_changed_since(&self, fact: &Fact, since: Since) -> bool {
-        self.state.lock().last_change(fact) > since.changes
+        self.state.lock().last_change(hash(fact)) > since.changes
     }
 
     /// Whether the servers tell this client of changes.
@@ -511,15 +511,15 @@ impl MetaLeases {
 
     /// Notes that this client has changed something, or may have.
     pub fn changed(&self, fact: &Fact) {
-        self.state.lock().change(fact);
+        self.state.lock().change(hash(fact));
     }
 
     /// Notes that this client has changed something, and that the reply has the new state. `since`
     /// is from before the change. Returns since when the new state is known.
     pub fn changed_to(&self, fact: &Fact, since: Since) -> Since {
-        let mut state = self.state.lock();
-        let before = state.last_change(fact);
-        let number = state.change(fact);
+        let (hash, mut state) = (hash(fact), self.state.lock());
+        let before = state.last_change(hash);
+        let number = state.change(hash);
         // Otherwise another own change was under way at the same time, and the reply may lack it.
         let is_complete = before <= since.changes;
         Since {

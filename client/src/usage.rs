@@ -13,6 +13,7 @@ use common::{
 };
 use discovery::{MgmtdClient, RoutingCache};
 use futures::future::join_all;
+use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use types::{
     id::{ClientId, InodeId},
@@ -70,7 +71,7 @@ pub struct Usage(Arc<(Mutex<Counts>, Notify)>);
 struct Counts {
     by_asker: BTreeMap<Asker, Load>,
     /// What does not fit counts for inode 0.
-    by_inode: BTreeMap<InodeId, Load>,
+    by_inode: FxHashMap<InodeId, Load>,
     /// `None` until the thread was looked up.
     programs: BTreeMap<u32, Option<Program>>,
 }
@@ -150,7 +151,7 @@ impl Usage {
             });
             sources.extend(largest(loads, SOURCES_MAX));
         }
-        (total, sources, counts.by_inode)
+        (total, sources, counts.by_inode.into_iter().collect())
     }
 }
 

@@ -26,14 +26,11 @@ use std::{
 };
 
 use client::{Departures, Origin, Requester, Since};
-use common::{
-    env::Env,
-    trace::{self, Subject, Work},
-};
+use common::{env::Env, trace};
 use discovery::OPERATION_LIMIT;
-use files::{BegunOperation, FileSystem, HandleId, Needs, Tenant, WriteOptions};
+use files::{BegunOperation, HandleId, Needs, Tenant, WriteOptions};
 use fuse_session::{Effect, Entry, Header, Message, Operation, Reply, Request};
-use futures::future::select;
+use futures::future::BoxFuture;
 use tokio::{runtime::Handle, sync::Notify};
 use types::{
     dentry::Name,
@@ -125,13 +122,6 @@ fn reply_entry(
     });
 }
 
-/// Records how long an operation takes.
-async fn measured(env: Env, operation: &'static str, work: impl Future<Output = ()>) {
-    let started = env.now();
-    work.await;
-    metrics::request(operation, env.now().saturating_duration_since(started));
-}
-
 /// What surrounds the work of each operation: its metrics, trace, time limit and origin.
 struct Watched {
     env: Env,
@@ -142,15 +132,16 @@ struct Watched {
 }
 
 impl Watched {
-    /// The work is borrowed from its task, so this is compiled once and still allocates nothing.
-    async fn run(self, work: Work<'_, ()>) {
-        let operation = self.request.operation;
-        let limited = pin!(
-            self.requester
-                .run(FileSystem::on_behalf_of(self.origin, self.begun.run(work)))
-        );
-        let traced = pin!(trace::watch(&self.env, self.request, limited));
-        measured(self.env.clone(), operation, traced).await;
+    async fn run(self, work: BoxFuture<'static, ()>) {
+        let (env, operation, started) = (&self.env, self.request.operation, self.request.started);
+        let measured = pin!(async {
+            let limited = self.begun.run_for(self.origin, work);
+            self.requester.run(limited).await;
+            let now = env.now();
+            trace::ends_at(now);
+            metrics::request(operation, now.saturating_duration_since(started));
+        });
+        trace::watch(env, self.request, measured).await;
     }
 }
 
@@ -317,16 +308,8 @@ impl Adapter {
     {
         let user = self.tenant(header);
         self.start(origin, header, operation, move |core| async move {
-            let waiting = trace::step("limit of requests", Subject::None);
-            // If this fails, the time limit of the operation has passed, and its first step returns
-            // the error.
-            let permit = core.files.admit(user, needs).await.ok();
-            drop(waiting);
-            select(
-                pin!(work(core.clone())),
-                pin!(core.files.hold(user, needs, permit)),
-            )
-            .await;
+            let work = pin!(work(core.clone()));
+            core.files.admitted(user, needs, work).await;
         });
     }
 
@@ -341,7 +324,8 @@ impl Adapter {
         W: FnOnce(Arc<Core>) -> F,
         F: Future<Output = ()> + Send + 'static,
     {
-        let work = work(self.core.clone());
+        // Boxed at once, because each move of a large future copies it.
+        let work = Box::pin(work(self.core.clone()));
         let limit = match header.effect {
             // Commands keep their limits.
             Effect::Nothing => self.time_limit(header.thread == 0 || operation == "ioctl"),
@@ -377,7 +361,7 @@ impl Adapter {
             "write",
             self.core.files.begin_write_back(),
             None,
-            work,
+            Box::pin(work),
         );
     }
 
@@ -388,7 +372,7 @@ impl Adapter {
         operation: &'static str,
         begun: Option<BegunOperation>,
         origin: Option<Arc<Origin>>,
-        work: impl Future<Output = ()> + Send + 'static,
+        work: BoxFuture<'static, ()>,
     ) {
         // At the end of the mount there is no operation. Dropping the reply in `work` answers the
         // kernel with an error.
@@ -401,7 +385,7 @@ impl Adapter {
                 origin,
                 requester: self.requester(header),
             };
-            let task = async move { watched.run(pin!(work)).await };
+            let task = watched.run(work);
             let _context = self.runtime.enter();
             match operation {
                 // Its first part computes checksums, and this thread should soon read the next
@@ -415,9 +399,13 @@ impl Adapter {
     /// Starts the task of an operation without a time limit. The end of the mount does not wait for
     /// it.
     fn spawn(&self, operation: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        let env = self.core.env();
+        let (env, started) = (self.core.env().clone(), self.core.env().now());
+        let measured = async move {
+            work.await;
+            metrics::request(operation, env.now().saturating_duration_since(started));
+        };
         let _context = self.runtime.enter();
-        drop(env.spawn(operation, measured(env.clone(), operation, work)));
+        drop(self.core.env().spawn(operation, measured));
     }
 
     /// Takes what a program writes into the buffer of the file layer, if there is space. This
@@ -430,15 +418,18 @@ impl Adapter {
         options: WriteOptions,
         origin: Option<&Origin>,
     ) -> Option<u32> {
-        let _context = self.runtime.enter();
-        let started = self.core.env().now();
         let files = &self.core.files;
-        let written = files.try_write_behind(handle, offset, data, options.appends, origin)?;
-        metrics::request(
-            "write",
-            self.core.env().now().saturating_duration_since(started),
-        );
-        u32::try_from(written).ok()
+        let write = || files.try_write_behind(handle, offset, data, options.appends, origin);
+        u32::try_from(self.at_once("write", write)?).ok()
+    }
+
+    /// Runs an operation that never waits. It counts only if it has a result.
+    fn at_once<T>(&self, operation: &'static str, work: impl FnOnce() -> Option<T>) -> Option<T> {
+        let (_context, env) = (self.runtime.enter(), self.core.env());
+        let started = env.now();
+        let result = work()?;
+        metrics::request(operation, env.now().saturating_duration_since(started));
+        Some(result)
     }
 
     /// Runs an operation that answers with an inode under a name. The kernel counts the answer as a
@@ -483,10 +474,7 @@ impl Adapter {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         self.run(header, needs, operation, move |core| async move {
-            match work(core).await {
-                Ok(()) => reply.ok(),
-                Err(status) => reply.error(errno::of(operation, &status)),
-            }
+            replies::empty(operation, work(core).await, reply);
         });
     }
 }

@@ -38,7 +38,9 @@ use types::{
     user::Identity,
 };
 
-pub(crate) use self::{failed_lookups::FailedLookup, virtual_files::CHECKED_NODES};
+pub(crate) use self::{
+    failed_lookups::FailedLookup, names::CreatedFile, virtual_files::CHECKED_NODES,
+};
 use self::{
     last_known::{Known, LastKnown},
     replaced::Repeating,
@@ -163,7 +165,7 @@ impl Core {
                 if is_stale(status.code) && self.cache.inodes.was_reached(directory, asked) =>
             {
                 // What the name leads to may be stale, and not the directory.
-                match self.files.stat(identity, directory).await {
+                match Box::pin(self.files.stat(identity, directory)).await {
                     Err(gone) if is_stale(gone.code) => {
                         let message = format!("directory {directory} was removed");
                         Err(Status::new(StatusCode::NotFound, message))
@@ -317,7 +319,11 @@ impl Core {
 
     /// Returns `FOPEN_*` flags for a file that was opened with the flags of open(2).
     async fn opened(&self, handle: HandleId, inode: &Inode, flags: i32) -> u32 {
-        let answer = self.cache.opened(handle, inode, flags).await;
+        self.keep_flags(handle, flags, self.cache.opened(handle, inode, flags).await)
+    }
+
+    /// Keeps the flags of open(2) and those of the answer for the next process. Returns the latter.
+    fn keep_flags(&self, handle: HandleId, flags: i32, answer: u32) -> u32 {
         self.files
             .set_open_flags(handle, OpenFlags { flags, answer }.encode());
         answer

@@ -159,3 +159,14 @@ fn the_file_of_a_killed_writer_is_named_and_waits_for_a_touch() {
     world.dataset(&["wait", "/out"]).expect_ok("wait");
     assert_eq!(world.text("out/model.bin").as_deref(), Some("half\n"));
 }
+
+#[test]
+fn a_file_that_has_not_fitted_into_its_quota_is_unfinished() {
+    let (world, directory) = uploading();
+    let path = directory.display().to_string();
+    run::penstock(["fileset", "set", &path, "--max-bytes", "2MiB"]).expect_ok("quota");
+    let refused = fs::write(directory.join("model.bin"), vec![1; 5 << 20]).unwrap_err();
+    assert_eq!(refused.kind(), std::io::ErrorKind::QuotaExceeded);
+    world.until_status("model.bin: it is unfinished");
+    assert_eq!(world.bucket.keys(), [""; 0]);
+}

@@ -17,15 +17,12 @@ pub(crate) mod record;
 mod tenant;
 mod trees;
 
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use client::{MetaLeases, Reply, Since};
-use common::{collect::shrink_sparse, sync::Mutex};
+use common::sync::Mutex;
 use handover::Handover;
+use rustc_hash::FxHashMap;
 use types::{dentry::Name, id::InodeId, inode::Inode, lease::Fact};
 
 pub(crate) use self::names::{LISTED_MAX, Names};
@@ -42,6 +39,14 @@ pub use self::{
 /// or more with ACLs.
 const UNUSED_MAX: usize = 8192;
 
+/// Gives back the memory of a table that has lost most of its entries. Calling this after each
+/// removal takes constant time on average.
+pub fn shrink_sparse<V>(table: &mut FxHashMap<InodeId, V>) {
+    if table.capacity() > 4 * table.len() + 64 {
+        table.shrink_to(2 * table.len());
+    }
+}
+
 /// The names and attributes that this client knows, each with the time at which it was asked for.
 #[derive(Debug)]
 pub struct Cache {
@@ -50,12 +55,12 @@ pub struct Cache {
     pub names: NameCache,
     inodes: Mutex<Table>,
     /// How many changes of each inode are under way here.
-    changes: Mutex<HashMap<InodeId, usize>>,
+    changes: Mutex<FxHashMap<InodeId, usize>>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    entries: HashMap<InodeId, Entry>,
+    entries: FxHashMap<InodeId, Entry>,
     /// The inodes that were added last, oldest first.
     added: VecDeque<InodeId>,
 }

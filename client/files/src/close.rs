@@ -83,7 +83,7 @@ impl Closes {
     pub(crate) async fn flush(&self, id: HandleId, owner: LockOwner) -> Result<(), Status> {
         let handle = self.ctx.handles.file(id)?;
         let (file, holder) = (&handle.file, (handle.file.inode, owner));
-        file.state.apply(InodeState::begin_flush);
+        Self::begin_flush(&handle);
         self.flush_completion(&handle).await;
         let has_locks = self.locks.table.has_stored(holder);
         let awaits_rings = has_locks
@@ -107,16 +107,44 @@ impl Closes {
         } else {
             self.locks.release_locks_of(holder).await
         };
-        let written = self.ctx.errors.closed(file.inode, &handle.errors);
-        let (can_write, handle, at) = (handle.can_write, id.0, self.ctx.env().now());
-        file.state
-            .apply(|it| it.enter(Phase::Flushed { handle, at }));
-        let fenced = if can_write {
-            self.ctx.delegations.check_handle(id)
-        } else {
-            Ok(())
+        self.end_flush(&handle, stored).and(released)
+    }
+
+    /// See `FileSystem::try_flush`.
+    pub(crate) fn try_flush(&self, id: HandleId, owner: LockOwner) -> Option<Result<(), Status>> {
+        let handle = self.ctx.handles.file(id).ok()?;
+        let (file, completion) = (&handle.file, &handle.completion);
+        if self.locks.table.has_any((file.inode, owner))
+            || completion.is_unfinished.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        Self::begin_flush(&handle);
+        (!handle.can_write || self.deferring.flush(file)).then(|| self.end_flush(&handle, Ok(())))
+    }
+
+    fn begin_flush(handle: &FileHandle) {
+        handle.file.state.apply(InodeState::begin_flush);
+        let unflushed = &handle.completion.has_unflushed_writes;
+        unflushed.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns the result for the program, given that of storing the file.
+    fn end_flush(&self, handle: &FileHandle, stored: Result<(), Status>) -> Result<(), Status> {
+        let written = self.ctx.errors.closed(handle.file.inode, &handle.errors);
+        let flushed = Phase::Flushed {
+            handle: handle.id.0,
+            at: self.ctx.env().now(),
         };
-        fenced.and(stored).and(written).and(released)
+        handle.file.state.apply(|it| it.enter(flushed));
+        let result = stored.and(written);
+        if handle.can_write {
+            self.ctx.delegations.check_handle(handle.id)?;
+            // The release reports this, and the file has a session until then.
+            let is_unfinished = &handle.completion.is_unfinished;
+            is_unfinished.fetch_or(result.is_err(), Ordering::Relaxed);
+        }
+        result
     }
 
     async fn store(&self, file: &Arc<OpenFile>) -> Result<(), Status> {

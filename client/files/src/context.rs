@@ -393,7 +393,7 @@ impl Context {
     pub(crate) fn add_handle(
         &self,
         file: Arc<OpenFile>,
-        open: FileRecord,
+        open: &FileRecord,
         note: WriterState,
         errors: SeenErrors,
         kept: HandoverRecord,
@@ -416,7 +416,7 @@ impl Context {
             runs,
             completion: Completion::default(),
             file,
-            identity: open.identity,
+            identity: open.identity.clone(),
             opened: self.env().now(),
             can_read: access.reads(),
             can_write: session.is_some(),

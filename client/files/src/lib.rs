@@ -65,15 +65,21 @@ mod write;
 
 use std::{
     future::{Future, pending},
+    pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 pub use client::{Asker, Departures, Requester};
 use client::{Client, ClientOptions, MetaClient, MetaLeases, Origin};
-use common::{buf::BufPool, env::Env, worker::Workers};
+use common::{
+    buf::BufPool,
+    env::Env,
+    trace::{self, Subject, Work},
+    worker::Workers,
+};
 use discovery::ClusterConfig;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, select};
 use handover::Handover;
 use types::{
     grant::Grant,
@@ -84,7 +90,7 @@ use types::{
 };
 
 pub use self::{
-    cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp},
+    cache::{Cache, NameCache, Scope, Tenant, inode::ContentStamp, shrink_sparse},
     errno::errno,
     locks::{OnConflict, WHOLE_FILE},
     ops::{
@@ -463,10 +469,30 @@ impl FileSystem {
         head.map_or(Route::Any, kind)
     }
 
+    /// Runs an operation within the limits of its user. It begins only when the user has a free
+    /// permit, but takes that only if it has to wait, so one that ends at once needs none.
+    pub async fn admitted(&self, user: Tenant, needs: Needs, work: Work<'_, ()>) {
+        let mut permit = None;
+        if !self.ctx.user_limits.has_permit(user, needs) {
+            let _waiting = trace::step("limit of requests", Subject::None);
+            // If this fails, the time limit of the operation has passed, and its first step returns
+            // the error.
+            permit = Some(self.admit(user, needs).await.ok());
+        }
+        let held = async {
+            let permit = match permit {
+                Some(permit) => permit,
+                None => self.admit(user, needs).await.ok(),
+            };
+            self.hold(user, needs, permit).await;
+        };
+        select(work, pin!(held)).await;
+    }
+
     /// Holds the permit of an operation until the future is dropped. A call such as `fsync` may
     /// wait for writes that are stuck, or that need a permit themselves. So it gives its own back
     /// after a while, and counts against a higher limit (protocol HM7).
-    pub async fn hold(&self, user: Tenant, needs: Needs, permit: Option<Portion>) {
+    async fn hold(&self, user: Tenant, needs: Needs, permit: Option<Portion>) {
         if let Needs::Metadata | Needs::Storage(Route::Any) = needs {
             while !self.ctx.client.routing.has_long_wait(UpdateChunks::NAME) {
                 self.env().sleep(PARKED_AFTER).await;

@@ -41,6 +41,22 @@ pub(crate) async fn run<F: Future>(deadline: Instant, operation: F) -> F::Output
     OPERATION.scope(now, operation).await
 }
 
+/// Runs an operation that is not part of another one.
+pub(crate) fn run_new<F: Future>(
+    deadline: Instant,
+    origin: Option<Arc<Origin>>,
+    operation: F,
+) -> impl Future<Output = F::Output> {
+    let deadline = Some(deadline);
+    OPERATION.scope(Operation { deadline, origin }, operation)
+}
+
+/// Runs an operation that never waits, and so needs no time limit.
+pub(crate) fn run_at_once<T>(origin: Option<Arc<Origin>>, operation: impl FnOnce() -> T) -> T {
+    let deadline = None;
+    OPERATION.sync_scope(Operation { deadline, origin }, operation)
+}
+
 /// Runs an operation that the next process repeats under the same origin.
 pub(crate) async fn run_for<F: Future>(origin: Arc<Origin>, operation: F) -> F::Output {
     let now = Operation {

@@ -214,7 +214,7 @@ impl Takeover {
             let handle = open.handle;
             let added = self
                 .ctx
-                .add_handle(file.clone(), open, note, errors, found.kept);
+                .add_handle(file.clone(), &open, note, errors, found.kept);
             let Ok(open) = added else { continue };
             let left = left
                 .entry(file.inode)

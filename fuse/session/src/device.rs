@@ -4,7 +4,6 @@
 
 use std::{
     any::Any,
-    collections::HashMap,
     fs::{File, OpenOptions},
     io::{self, IoSlice},
     os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd},
@@ -13,6 +12,7 @@ use std::{
 
 use common::sync::{Mutex, RecursiveRwLock};
 use handover::{Area, HandoverRecord};
+use rustc_hash::FxHashMap;
 use rustix::{
     io::Errno,
     ioctl::{self, Setter, opcode},
@@ -79,9 +79,9 @@ pub(crate) enum Location {
 #[derive(Debug)]
 pub(crate) struct Device {
     file: File,
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    waiting: Mutex<FxHashMap<u64, Waiting>>,
     /// What lives until the operation of a request ends that was answered early.
-    early: Mutex<HashMap<u64, Box<dyn Any + Send>>>,
+    early: Mutex<FxHashMap<u64, Box<dyn Any + Send>>>,
     /// Twice the number of reads from the device, plus 1 until the request of the last one is in
     /// `waiting`.
     reads: AtomicU64,

@@ -168,19 +168,23 @@ impl Adapter {
         let inode = self.inode(header.inode);
         // Not in the operation, because a killed thread may get its answer before that begins.
         let Core { files, writers, .. } = &*self.core;
-        if files.access_of(handle).is_some_and(Access::writes)
-            && writers.is_killed_at_flush(handle, header.thread)
-        {
-            files.note_killed_writer(handle);
+        let writes = files.access_of(handle).is_some_and(Access::writes);
+        if writes && writers.is_killed_at_flush(handle, header.thread) {
+            files.note_unfinished(handle);
         }
-        let work = move |core: Arc<Core>| async move {
-            let flushed = core.files.flush(handle, owner).await;
-            if core.files.access_of(handle).is_some_and(Access::writes)
-                && let Some(place) = core.cache.inodes.name_in_fileset(inode)
-            {
+        let note_closed = move |core: &Core| {
+            if writes && let Some(place) = core.cache.inodes.name_in_fileset(inode) {
                 core.temporary
                     .closed(header.thread, place, core.env().now());
             }
+        };
+        if let Some(flushed) = self.at_once("flush", || files.try_flush(handle, owner)) {
+            note_closed(&self.core);
+            return replies::empty("flush", flushed, reply);
+        }
+        let work = move |core: Arc<Core>| async move {
+            let flushed = core.files.flush(handle, owner).await;
+            note_closed(&core);
             flushed
         };
         self.run_empty(header, Needs::Storage(Route::Any), "flush", reply, work);

@@ -5,13 +5,14 @@
 //! request gets the error at once. Without that, the program would wait for the servers a second
 //! time, and could reach an inode that has lost this name.
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
 use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
 use fuse_session::Header;
+use rustc_hash::FxHashMap;
 use types::{id::InodeId, status::Status};
 
 /// How long an error is kept. Some system calls need nothing but the lookup, for example open(2)
@@ -24,7 +25,7 @@ type Key = (u32, u32, InodeId);
 /// The errors of lookups that wait for the next request of their program.
 pub(super) struct DeferredErrors {
     env: Env,
-    errors: Mutex<HashMap<Key, (Instant, Status)>>,
+    errors: Mutex<FxHashMap<Key, (Instant, Status)>>,
 }
 
 impl DeferredErrors {

@@ -5,18 +5,49 @@ use std::sync::Arc;
 use files::{HandleId, ListContent, Needs, NewMode};
 use fuse_session::{Entry, Header, Reply, abi};
 use rustix::io::Errno;
-use types::{dentry::Name, user::Identity};
+use types::{dentry::Name, status::Status, user::Identity};
 
 use super::{Adapter, Answers, replies, reply_entry};
 use crate::{
-    core::{Core, Descriptor, FailedLookup, access},
+    core::{Core, CreatedFile, Descriptor, FailedLookup, access},
     errno, flags,
+    kernel::length::Caller,
     options::Checker,
 };
 
 /// The mode of a new inode, from the mode and the umask of its program.
 fn new_mode(mode: u32, umask: u32) -> NewMode {
     NewMode { mode, umask }
+}
+
+/// Answers a create with the result of `Core::create`.
+fn reply_created(
+    core: &Arc<Core>,
+    created: &Result<CreatedFile, Status>,
+    name: Name<'_>,
+    caller: Caller,
+    reply: Reply,
+) {
+    let created = match created {
+        Ok(created) => created,
+        Err(status) => return reply.error(core.failed_use(caller.thread, "create", status)),
+    };
+    let answers = if created.is_new {
+        Answers::Creation
+    } else {
+        Answers::Change
+    };
+    let (owner, handle, flags) = (core.clone(), created.handle, created.answer);
+    core.opened_by(handle, caller.thread);
+    let send = move |entry: &Entry| {
+        let is_sent = reply.created(entry, handle.0, flags);
+        if !is_sent {
+            owner.close(handle);
+        }
+        is_sent
+    };
+    let (inode, since) = (&created.inode.value, created.inode.since);
+    reply_entry(core, inode, since, name, answers, caller, send);
 }
 
 impl Adapter {
@@ -216,41 +247,26 @@ impl Adapter {
         flags: i32,
         reply: Reply,
     ) {
-        let (identity, parent, name) = self.named(header, name);
+        let (identity, parent) = (self.identity(header), self.inode(header.inode));
         let (mode, caller) = (new_mode(mode, umask), self.caller(header));
+        let (core, place) = (&self.core, Name::new(parent, name));
+        // It has to last until the kernel has the answer (protocol DG12).
+        let origin = core.files.origin(header.number);
+        let deferred = || core.try_create(&identity, place, mode, flags, origin.clone());
+        if let Some(created) = self.at_once("create", deferred) {
+            let _context = self.runtime.enter();
+            return reply_created(core, &created, place, caller, reply);
+        }
+        // The next process makes only this attempt, and has to choose the same ids.
+        let origin = origin.filter(|it| it.is_repeated);
+        let origin = origin.or_else(|| core.files.origin(header.number));
+        let name = name.to_vec();
         let work = move |core: Arc<Core>| async move {
-            let created = core.create(&identity, Name::new(parent, &name), mode, flags);
-            let (created, flags, since) = match created.await {
-                Ok(created) => created,
-                Err(status) => {
-                    return reply.error(core.failed_use(header.thread, "create", &status));
-                }
-            };
-            let answers = if created.is_new {
-                Answers::Creation
-            } else {
-                Answers::Change
-            };
             let place = Name::new(parent, &name);
-            let (owner, handle) = (core.clone(), created.handle);
-            core.opened_by(handle, header.thread);
-            reply_entry(
-                &core,
-                &created.inode,
-                since,
-                place,
-                answers,
-                caller,
-                move |entry| {
-                    let is_sent = reply.created(entry, handle.0, flags);
-                    if !is_sent {
-                        owner.close(handle);
-                    }
-                    is_sent
-                },
-            );
+            let created = core.create(&identity, place, mode, flags).await;
+            reply_created(&core, &created, place, caller, reply);
         };
-        self.run(header, Needs::Metadata, "create", work);
+        self.run_for(origin, header, Needs::Metadata, "create", work);
     }
 
     pub(super) fn opendir(&self, header: Header, reply: Reply) {

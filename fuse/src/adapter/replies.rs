@@ -10,6 +10,14 @@ use types::{
 
 use crate::{attr, core::Core, errno, kernel::length::Caller};
 
+/// Answers only whether an operation has succeeded.
+pub(super) fn empty(operation: &'static str, result: Result<(), Status>, reply: Reply) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(status) => reply.error(errno::of(operation, &status)),
+    }
+}
+
 /// The unit of the space that statfs(2) returns. It is larger if a 32-bit program could not count
 /// that many.
 const FRAGMENT: u32 = 4096;

@@ -1,9 +1,9 @@
 //! Operations on the names in a directory, and on attributes.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use client::{Reply, Since};
-use files::{Created, HandleId, NewMode, PageCache as _};
+use client::{Origin, Reply, Since};
+use files::{Created, HandleId, NewMode, Opened, PageCache as _};
 use ring_server::Program;
 use types::{
     dentry::Name,
@@ -24,6 +24,16 @@ use crate::{flags, kernel::length::KernelLength, options::Checker};
 /// The pauses between attempts to protect a file that another mount has open for writing.
 const CLOSE_PAUSES_MS: [u64; 4] = [10, 50, 200, 700];
 
+/// A file that a create has opened.
+#[derive(Debug)]
+pub(crate) struct CreatedFile {
+    pub(crate) inode: Reply<Inode>,
+    pub(crate) is_new: bool,
+    pub(crate) handle: HandleId,
+    /// `FOPEN_*` flags.
+    pub(crate) answer: u32,
+}
+
 impl Core {
     /// Runs an operation that adds a name to a directory. Also returns since when the new inode is
     /// known.
@@ -39,8 +49,7 @@ impl Core {
         Ok((made.value, made.since))
     }
 
-    /// Creates and opens a file with the flags of open(2). Also returns `FOPEN_*` flags, and since
-    /// when the file is known.
+    /// Creates and opens a file with the flags of open(2).
     pub(crate) async fn create(
         &self,
         identity: &Identity,
@@ -50,20 +59,48 @@ impl Core {
         }: Name<'_>,
         mode: NewMode,
         flags: i32,
-    ) -> Result<(Created, u32, Since), Status> {
+    ) -> Result<CreatedFile, Status> {
         let options = flags::create(flags);
         let begun = self.files.leases().asks();
         let created = self.files.create(identity, parent, name, mode, options);
-        let mut created = self.in_directory(identity, parent, created).await?;
-        let Reply { value, since } = self.files.cache().with_validity(created.inode, begun);
-        created.inode = value;
-        if let Err(status) = access::check_flags(&created.inode, flags) {
-            self.files.close(created.handle);
-            return Err(status);
-        }
-        let answer = self.opened(created.handle, &created.inode, flags);
-        let answer = answer.await;
-        Ok((created, answer, since))
+        let Created {
+            inode,
+            is_new,
+            handle,
+            ..
+        } = self.in_directory(identity, parent, created).await?;
+        let inode = self.files.cache().with_validity(inode, begun);
+        access::check_flags(&inode.value, flags).inspect_err(|_| self.files.close(handle))?;
+        let answer = self.opened(handle, &inode.value, flags).await;
+        Ok(CreatedFile {
+            inode,
+            is_new,
+            handle,
+            answer,
+        })
+    }
+
+    /// Does the same as `create` if `FileSystem::try_create` succeeds.
+    pub(crate) fn try_create(
+        &self,
+        identity: &Identity,
+        name: Name<'_>,
+        mode: NewMode,
+        flags: i32,
+        origin: Option<Arc<Origin>>,
+    ) -> Option<Result<CreatedFile, Status>> {
+        let (files, begun) = (&self.files, self.files.leases().asks());
+        let opened = files.try_create(identity, name, mode, flags::create(flags), origin)?;
+        Some(opened.map(|Opened { inode, handle }| {
+            let inode = files.cache().with_validity(inode, begun);
+            let answer = self.cache.opened_current(handle, &inode.value, flags);
+            CreatedFile {
+                inode,
+                is_new: true,
+                handle,
+                answer: self.keep_flags(handle, flags, answer),
+            }
+        }))
     }
 
     /// Creates what mknod(2) asks for.

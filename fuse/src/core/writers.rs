@@ -3,7 +3,7 @@
 //! after the writer was killed, and an idle child can be killed after the writer has finished.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
@@ -12,6 +12,7 @@ use common::{
     sync::Mutex,
 };
 use files::HandleId;
+use rustc_hash::FxHashMap;
 
 use crate::kernel::threads;
 
@@ -31,8 +32,9 @@ struct Processes {
 /// The writers of the handles that this process has opened for writing.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
-    handles: Mutex<HashMap<HandleId, Processes>>,
+    handles: Mutex<FxHashMap<HandleId, Processes>>,
     processes: Mutex<BTreeMap<u32, (Instant, u32)>>,
+    exits: threads::Exits,
 }
 
 impl Writers {
@@ -58,7 +60,7 @@ impl Writers {
     /// A thread closes a descriptor of a handle. Returns whether a signal ends a writer. Of a
     /// handle that the previous process has opened, each process counts as a writer.
     pub(crate) fn is_killed_at_flush(&self, handle: HandleId, thread: u32) -> bool {
-        if !threads::exits(thread) {
+        if !self.exits.is_exiting(thread) {
             return false;
         }
         let Some(process) = threads::process_in(&threads::status(thread)) else {

@@ -5,7 +5,7 @@ mod lengths;
 mod writes;
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::hash_map::Entry,
     fmt, io,
     ops::Range,
     sync::{Arc, OnceLock},
@@ -20,6 +20,7 @@ use files::{Access, Cache, ContentStamp, HandleId, PageCache, Permit, Resumed, U
 use fuse_session::{Notifier, abi};
 use futures::{channel::oneshot, future::BoxFuture};
 use handover::{Handover, Word};
+use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use types::{
     id::InodeId,
@@ -105,8 +106,8 @@ impl Listener for Kernel {
 /// The open files and directories.
 #[derive(Debug, Default)]
 struct OpenHandles {
-    handles: HashMap<HandleId, OpenState>,
-    files: HashMap<InodeId, OpenFile>,
+    handles: FxHashMap<HandleId, OpenState>,
+    files: FxHashMap<InodeId, OpenFile>,
 }
 
 /// What the handles of one file have in common.
@@ -299,14 +300,19 @@ impl KernelCache {
     ///
     /// Returns `FOPEN_*` flags.
     pub(crate) async fn opened(&self, handle: HandleId, inode: &Inode, flags: i32) -> u32 {
+        if !self.inodes.are_leased() {
+            Box::pin(self.drop_old_attributes(inode.id, ContentStamp::of(inode))).await;
+        }
+        self.opened_current(handle, inode, flags)
+    }
+
+    /// Like `opened`, for a file of which the kernel has no old attributes.
+    pub(crate) fn opened_current(&self, handle: HandleId, inode: &Inode, flags: i32) -> u32 {
         let content = ContentStamp::of(inode);
         let access = flags::access(flags);
         let maps = (access == Access::ReadWrite).then_some(inode.id);
         // The kernel may have pages that were read before this mount began to remember them.
         let remembers_pages = maps.is_none_or(|inode| self.images.opened(inode));
-        if !self.inodes.are_leased() {
-            self.drop_old_attributes(inode.id, content).await;
-        }
         let mut answer = 0;
         if access.writes() && flags & libc::O_APPEND != 0 {
             // The kernel's cache would put appended bytes where it assumes the end of the file.

@@ -5,7 +5,6 @@
 //! here. Until then, the inode is pinned in the cache of the file layer, which has its attributes.
 
 use std::{
-    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -14,8 +13,10 @@ use std::{
 };
 
 use client::Since;
-use common::{collect::shrink_sparse, env::Instant, sync::Mutex};
+use common::{env::Instant, sync::Mutex};
+use files::shrink_sparse;
 use files::{Cache, ContentStamp};
+use rustc_hash::FxHashMap;
 use types::{
     dentry::Name,
     id::InodeId,
@@ -35,7 +36,7 @@ const ANSWERED_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct InodeTable {
     /// The top directory of the mount.
     top: InodeId,
-    inodes: Mutex<HashMap<InodeId, Remembered>>,
+    inodes: Mutex<FxHashMap<InodeId, Remembered>>,
     cache: Arc<Cache>,
     /// The kernel also remembers inodes of which the previous process has told it. They are not in
     /// the table until the kernel asks about them.
@@ -102,7 +103,7 @@ impl InodeTable {
             ..Remembered::default()
         };
         Self {
-            inodes: Mutex::new(HashMap::from([(top, root)])),
+            inodes: Mutex::new(FxHashMap::from_iter([(top, root)])),
             top,
             cache: cache.clone(),
             is_resumed: AtomicBool::new(false),

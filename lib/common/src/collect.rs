@@ -1,4 +1,4 @@
-//! Builds B-trees with little machine code, and shrinks hash tables.
+//! Builds B-trees with little machine code.
 //!
 //! `Iterator::collect` sorts the items of a B-tree first. That sort has about 8 KiB of code, and is
 //! compiled again for each type of set and for each call that makes a map.
@@ -15,11 +15,3 @@ pub trait CollectTree: Iterator + Sized {
 }
 
 impl<I: Iterator> CollectTree for I {}
-
-/// Gives back the memory of a table that has lost most of its entries. Calling this after each
-/// removal takes constant time on average.
-pub fn shrink_sparse<K: Eq + std::hash::Hash, V>(table: &mut std::collections::HashMap<K, V>) {
-    if table.capacity() > 4 * table.len() + 64 {
-        table.shrink_to(2 * table.len());
-    }
-}

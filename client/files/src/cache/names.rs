@@ -6,8 +6,10 @@ use std::{
     time::Duration,
 };
 
+use super::shrink_sparse;
 use client::{MetaLeases, Since};
-use common::{collect::shrink_sparse, config::memory::scaled, env::Instant, sync::Mutex};
+use common::{config::memory::scaled, env::Instant, sync::Mutex};
+use rustc_hash::FxHashMap;
 use types::{
     dentry::{NAME_LENGTH_MAX, Name, flaw_of_name},
     fileset::SNAPSHOTS,
@@ -54,12 +56,13 @@ struct Table {
     count: usize,
     /// The count after the last sweep.
     kept: usize,
-    directories: HashMap<InodeId, Directory>,
+    directories: FxHashMap<InodeId, Directory>,
 }
 
 #[derive(Debug, Default)]
 struct Directory {
-    names: HashMap<Box<[u8]>, Known>,
+    /// Users choose these keys, so the hash has a random seed.
+    names: HashMap<Box<[u8]>, Known, foldhash::fast::RandomState>,
     /// Set if all names in it are known since then: it was made here, or listed. Each later change
     /// of this client leaves an entry in `names`.
     complete_since: Option<Since>,

@@ -1,5 +1,5 @@
-//! Tells the metadata server that a writer has died, so that its file is not uploaded
-//! (protocol DS30).
+//! Tells the metadata server that a writer has died or a write has failed, so that the file is not
+//! uploaded (protocol DS30).
 //!
 //! A flush sends this, so that it precedes the open of a program that starts after the death. The
 //! flush of a killed program can be cancelled, so the release sends what is still missing. A file
@@ -17,10 +17,8 @@ use super::{Closes, sessions::CLOSES_MAX};
 use crate::tables::handles::FileHandle;
 
 impl Closes {
-    /// Notes a flush, and makes one attempt to report whether the file is unfinished.
+    /// Makes one attempt to report whether the file is unfinished.
     pub(super) async fn flush_completion(&self, handle: &FileHandle) {
-        let unflushed = &handle.completion.has_unflushed_writes;
-        unflushed.store(false, Ordering::Relaxed);
         // Only a release locks the session for writing, and then the release reports.
         let session = handle.session.try_read().ok().and_then(|it| *it);
         if let Some(session) = session {
@@ -56,7 +54,7 @@ impl Closes {
             }
             // A server of 0.3.0 does not know the method.
             Err(status) => {
-                tracing::debug!(inode = request.inode.0, %status, "cannot report the death of a writer");
+                tracing::debug!(inode = request.inode.0, %status, "cannot report an unfinished file");
                 status.retry() == Retry::Never
             }
         }

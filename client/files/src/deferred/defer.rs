@@ -175,7 +175,7 @@ impl Deferring {
             };
         }
         for round in 0..WAITS_MAX {
-            let tried = self.attempt().map_or(Err(Declined::Ordinary), |it| {
+            let tried = self.attempt().map_or(Err(Declined::Ordinary), |mut it| {
                 it.change(identity, request, round == 0)
             });
             match tried {
@@ -185,6 +185,15 @@ impl Deferring {
             }
         }
         Ok(None)
+    }
+
+    /// Defers a change if that needs no wait. Otherwise the caller has to call `change`.
+    pub(crate) fn try_change(&self, identity: &Identity, request: Request<'_>) -> Option<Made> {
+        let mut attempt = self.attempt()?;
+        // `change` counts the others.
+        let made = attempt.change(identity, request, false).ok()?;
+        attempt.state.units.count_change(attempt.now);
+        Some(made)
     }
 
     /// The result of a change that the previous process has deferred for the same request.
@@ -235,7 +244,7 @@ pub(super) struct User<'a> {
 }
 
 impl Attempt<'_> {
-    fn change(mut self, identity: &Identity, request: Request<'_>, is_first: bool) -> Tried<Made> {
+    fn change(&mut self, identity: &Identity, request: Request<'_>, is_first: bool) -> Tried<Made> {
         let granted = self
             .ctx
             .grant()

@@ -292,6 +292,11 @@ impl LockTable {
         locks.any(|held| held.losses != now)
     }
 
+    /// Whether this holder may have locks.
+    pub(crate) fn has_any(&self, holder: OwnerOnFile) -> bool {
+        self.table.lock().holders.contains_key(&holder)
+    }
+
     /// Whether the server may know locks of this holder, or soon does.
     pub(crate) fn has_stored(&self, holder: OwnerOnFile) -> bool {
         let table = self.table.lock();

@@ -1,8 +1,8 @@
 //! New files and special files.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
-use client::Reply;
+use client::{Origin, Reply};
 use futures::future::BoxFuture;
 use types::{
     dentry::Name,
@@ -17,9 +17,10 @@ use types::{
 };
 
 use crate::{
-    FileSystem,
+    FileSystem, Opened,
     cache::inode::Phase,
     deferred::Request,
+    operation,
     tables::handles::{Access, HandleId},
 };
 
@@ -79,17 +80,8 @@ impl FileSystem {
         options: CreateOptions,
     ) -> BoxFuture<'a, Result<Created, Status>> {
         Box::pin(async move {
-            let session = options.access.writes().then(|| self.ctx.new_session());
-            let request = CreateRequest {
-                parent,
-                name: name.to_vec(),
-                mode: mode.permissions(),
-                umask: mode.umask,
-                exclusive: options.is_exclusive,
-                session,
-                layout: None,
-            };
-
+            let request = self.create_request(Name::new(parent, name), mode, options);
+            let session = request.session;
             let before = self.before_open();
             let CreateReply {
                 inode,
@@ -111,16 +103,9 @@ impl FileSystem {
             let current = current?;
             let stored = self.as_stored(&current);
             let opened = self.opened(identity, stored, options.access, session)?;
-            if let Ok(handle) = self.ctx.handles.file(opened.handle) {
-                self.parts
-                    .quotas
-                    .created(&handle, parent, session, reserved);
-                if directory.is_some() && self.parts.may_defer_edits.load(Ordering::Relaxed) {
-                    handle.file.state.apply(|it| it.enter(Phase::Created));
-                }
-            }
+            self.note_created(opened.handle, &request, reserved, directory.is_some());
             if name.is_empty()
-                && let Err(status) = self.keep_nameless(id).await
+                && let Err(status) = Box::pin(self.keep_nameless(id)).await
             {
                 self.close(opened.handle);
                 return Err(status);
@@ -131,7 +116,7 @@ impl FileSystem {
                 .await?
                 .filter(|newer| newer.length() > current.length());
             if options.access == Access::Read {
-                self.protect(id)
+                Box::pin(self.protect(id))
                     .await
                     .inspect_err(|_| self.close(opened.handle))?;
             }
@@ -144,7 +129,59 @@ impl FileSystem {
         })
     }
 
-    /// Sends the request, and stores what the reply says.
+    /// Does the same as `create` if the file is new and its create is deferred without a wait
+    /// (protocol DG4). Otherwise the caller has to call `create`, under a new origin, because this
+    /// has chosen a session.
+    pub fn try_create(
+        &self,
+        identity: &Identity,
+        name: Name<'_>,
+        mode: NewMode,
+        options: CreateOptions,
+        origin: Option<Arc<Origin>>,
+    ) -> Option<Result<Opened, Status>> {
+        let is_repeated = origin.as_ref().is_some_and(|it| it.is_repeated);
+        if is_repeated || !options.access.writes() {
+            return None;
+        }
+        let _under_way = self.ctx.user_limits.begin()?;
+        operation::run_at_once(origin, || {
+            let request = self.create_request(name, mode, options);
+            let made = (self.parts.deferring).try_change(identity, Request::Create(&request))?;
+            let inode = made.inode.expect("a create has an inode");
+            let opened = self.opened(identity, inode, options.access, request.session);
+            Some(opened.inspect(|it| self.note_created(it.handle, &request, made.reserved, true)))
+        })
+    }
+
+    fn create_request(
+        &self,
+        name: Name<'_>,
+        mode: NewMode,
+        options: CreateOptions,
+    ) -> CreateRequest {
+        CreateRequest {
+            parent: name.directory,
+            name: name.name.to_vec(),
+            mode: mode.permissions(),
+            umask: mode.umask,
+            exclusive: options.is_exclusive,
+            session: options.access.writes().then(|| self.ctx.new_session()),
+            layout: None,
+        }
+    }
+
+    /// Gives the handle of a create its reservation, and lets the edits of a new file be deferred.
+    fn note_created(&self, handle: HandleId, request: &CreateRequest, reserved: u64, is_new: bool) {
+        if let Ok(handle) = self.ctx.handles.file(handle) {
+            (self.parts.quotas).created(&handle, request.parent, request.session, reserved);
+            if is_new && self.parts.may_defer_edits.load(Ordering::Relaxed) {
+                handle.file.state.apply(|it| it.enter(Phase::Created));
+            }
+        }
+    }
+
+    /// Defers the create, or sends it and stores what the reply says.
     async fn ask_create(
         &self,
         identity: &Identity,

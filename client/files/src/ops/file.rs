@@ -7,7 +7,7 @@ use common::{
     backoff::Backoff,
     buf::{Payload, ProgramBuf, SharedBuf},
 };
-use futures::{FutureExt, future::BoxFuture};
+use futures::{FutureExt, TryFutureExt as _, future::BoxFuture};
 use handover::{HandoverRecord, Kind};
 use types::{
     id::{InodeId, LockOwner, SessionId},
@@ -207,7 +207,9 @@ impl FileSystem {
                 is_outdated = ctx.recently_renamed.includes(inode, before.removals);
             }
             if is_outdated || ctx.recently_closed.includes(inode, before.closes) {
-                self.ctx.fetch(identity, &open.file).await.map(Some)
+                Box::pin(self.ctx.fetch(identity, &open.file))
+                    .await
+                    .map(Some)
             } else {
                 Ok(None)
             }
@@ -289,12 +291,14 @@ impl FileSystem {
             session,
         };
         let kept = self.ctx.client.handover.keep(Kind::File, &handle);
-        let (id, inode) = (handle.handle, handle.inode.clone());
         match self
             .ctx
-            .add_handle(file, handle, WriterState::default(), errors, kept)
+            .add_handle(file, &handle, WriterState::default(), errors, kept)
         {
-            Ok(_) => Ok(Opened { inode, handle: id }),
+            Ok(_) => Ok(Opened {
+                inode: handle.inode,
+                handle: handle.handle,
+            }),
             Err(handle) => {
                 self.parts.closes.release_later(handle);
                 Err(disconnected())
@@ -352,7 +356,7 @@ impl FileSystem {
         data: Payload,
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<usize, Status>> {
-        Box::pin(async move {
+        let write = async move {
             let handle = self.parts.locks.writable(handle)?;
             if data.is_empty() {
                 return handle.check_writable().map(|()| 0);
@@ -373,7 +377,8 @@ impl FileSystem {
                 self.parts.writes.make_durable(&handle).await?;
             }
             Ok(written)
-        })
+        };
+        Box::pin(write.inspect_err(move |_| self.note_unfinished(handle)))
     }
 
     async fn write_at(
@@ -467,9 +472,9 @@ impl FileSystem {
         Ok(appended.written)
     }
 
-    /// Says before a `flush` that a signal has ended a writer of a handle. Its file is then
-    /// unfinished, and is not uploaded (protocol DS30).
-    pub fn note_killed_writer(&self, handle: HandleId) {
+    /// Says that a write through a handle has failed, or before a `flush` that a signal has ended
+    /// its writer. The file is then unfinished, and is not uploaded (protocol DS30).
+    pub fn note_unfinished(&self, handle: HandleId) {
         if let Ok(handle) = self.ctx.handles.file(handle) {
             let is_unfinished = &handle.completion.is_unfinished;
             is_unfinished.store(true, Ordering::Relaxed);
@@ -487,6 +492,12 @@ impl FileSystem {
         owner: LockOwner,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(self.parts.closes.flush(handle, owner))
+    }
+
+    /// Does the same as `flush` if that needs no server: `owner` has no locks, and the handle only
+    /// reads or the file is private (protocol DG7). Otherwise the caller has to call `flush`.
+    pub fn try_flush(&self, handle: HandleId, owner: LockOwner) -> Option<Result<(), Status>> {
+        self.parts.closes.try_flush(handle, owner)
     }
 
     /// Waits until everything that was written to a file through this client can be read by other

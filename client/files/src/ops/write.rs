@@ -83,6 +83,7 @@ impl FileSystem {
     ) -> Result<usize, Status> {
         self.buffer_or_write(handle, offset, data, appends, false)
             .await
+            .inspect_err(|_| self.note_unfinished(handle))
     }
 
     /// Like `write_behind`, for bytes that a program has changed through a mapping.
@@ -98,7 +99,9 @@ impl FileSystem {
         let written = self
             .buffer_or_write(handle, offset, data, false, true)
             .await;
-        written.map(|_| ())
+        written
+            .map(|_| ())
+            .inspect_err(|_| self.note_unfinished(handle))
     }
 
     async fn buffer_or_write(

@@ -4,21 +4,22 @@ use std::{
     future::Future,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
 use common::env::Env;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 /// The amount of background work that is under way.
-#[derive(Clone, Debug)]
-pub(crate) struct Background(Arc<watch::Sender<usize>>);
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Background(Arc<Count>);
 
-impl Default for Background {
-    fn default() -> Self {
-        Self(Arc::new(watch::Sender::new(0)))
-    }
+#[derive(Debug, Default)]
+struct Count {
+    under_way: AtomicUsize,
+    /// Notified when `under_way` falls to zero.
+    idle: Notify,
 }
 
 /// One piece of work, which counts until this is dropped, also when its task panics.
@@ -27,14 +28,17 @@ pub(crate) struct Counted(Background);
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.0.0.send_modify(|count| *count -= 1);
+        let Count { under_way, idle } = &*self.0.0;
+        if under_way.fetch_sub(1, Ordering::SeqCst) == 1 {
+            idle.notify_waiters();
+        }
     }
 }
 
 impl Background {
     /// Counts one more piece of work.
     pub(crate) fn count(&self) -> Counted {
-        self.0.send_modify(|count| *count += 1);
+        self.0.under_way.fetch_add(1, Ordering::SeqCst);
         Counted(self.clone())
     }
 
@@ -54,9 +58,13 @@ impl Background {
 
     /// Returns once nothing is under way.
     pub(crate) async fn idle(&self) {
-        let mut counts = self.0.subscribe();
-        // This cannot fail, because the sender exists as long as `self`.
-        let _gone = counts.wait_for(|count| *count == 0).await.is_err();
+        loop {
+            let idle = self.0.idle.notified();
+            if self.0.under_way.load(Ordering::SeqCst) == 0 {
+                return;
+            }
+            idle.await;
+        }
     }
 }
 

@@ -102,16 +102,12 @@ impl BudgetUse {
         result
     }
 
-    fn take_at_once(&mut self, claim: Claim) -> bool {
-        let room = self.room(self.users.get(&claim.user).unwrap_or(&User::default()));
-        self.waiting == 0
-            && claim.amount <= room
-            && self.change(claim, |queue| {
-                queue
-                    .admits(claim, room)
-                    .then(|| queue.used += claim.amount)
-                    .is_some()
-            })
+    /// Whether a claim would be granted without a wait.
+    fn fits(&self, claim: Claim) -> bool {
+        let user = self.users.get(&claim.user);
+        let room = user.map_or_else(|| self.room(&User::default()), |it| self.room(it));
+        let queue = user.and_then(|it| it.queues.get(&claim.route));
+        self.waiting == 0 && claim.amount <= room && queue.is_none_or(|it| it.admits(claim, room))
     }
 
     /// Takes the next operation that fits out of its queue.
@@ -168,7 +164,8 @@ impl Budget {
         };
         let order = {
             let mut state = self.0.lock();
-            if state.take_at_once(claim) {
+            if state.fits(claim) {
+                state.change(claim, |queue| queue.used += amount);
                 return Portion(self.clone(), claim);
             }
             state.last += 1;
@@ -182,6 +179,15 @@ impl Budget {
         granted
             .await
             .expect("an operation leaves its queue only when it is granted")
+    }
+
+    /// Whether `take` would return this amount without a wait.
+    pub(crate) fn has_room(&self, user: Tenant, route: Route, amount: usize) -> bool {
+        self.0.lock().fits(Claim {
+            user,
+            route,
+            amount,
+        })
     }
 
     /// Whether operations of a user have to wait.

@@ -179,7 +179,7 @@ pub(crate) struct FileHandle {
 pub(crate) struct Completion {
     /// A write has begun since the last flush.
     pub(crate) has_unflushed_writes: AtomicBool,
-    /// The writer has died, or the client ends before the writer has closed the file.
+    /// The writer has died, a write has failed, or the client ends before the file is closed.
     pub(crate) is_unfinished: AtomicBool,
     /// The metadata server knows that.
     pub(crate) is_reported: AtomicBool,

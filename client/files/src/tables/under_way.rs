@@ -74,7 +74,9 @@ impl UnderWay {
     }
 
     fn has_any(&self, keys: RangeInclusive<Key>) -> bool {
-        self.table.lock().running.range(keys).next().is_some()
+        let running = &self.table.lock().running;
+        // Each request of the kernel asks, and the table is usually empty.
+        !running.is_empty() && running.range(keys).next().is_some()
     }
 
     /// The inodes that have work of this kind.

@@ -12,6 +12,7 @@ use std::{
     },
 };
 
+use client::Origin;
 use common::{config::memory::scaled, env::Instant, sync::Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -44,6 +45,13 @@ impl BegunOperation {
     /// Runs the work of the operation, and ends it.
     pub async fn run<F: Future>(self, work: F) -> F::Output {
         let output = operation::run(self.deadline, work).await;
+        drop(self.under_way);
+        output
+    }
+
+    /// Like `run`, for an operation that the next process repeats if it has an origin.
+    pub async fn run_for<F: Future>(self, origin: Option<Arc<Origin>>, work: F) -> F::Output {
+        let output = operation::run_new(self.deadline, origin, work).await;
         drop(self.under_way);
         output
     }
@@ -100,13 +108,23 @@ impl UserLimits {
         }
     }
 
-    /// Waits for a permit of a user.
-    pub(crate) async fn permit(&self, user: Tenant, needs: Needs) -> Portion {
-        let (permits, route) = match needs {
+    fn permits(&self, needs: Needs) -> (&Arc<Budget>, Route) {
+        match needs {
             Needs::Metadata => (&self.metadata, Route::Any),
             Needs::Storage(route) => (&self.storage, route),
-        };
+        }
+    }
+
+    /// Waits for a permit of a user.
+    pub(crate) async fn permit(&self, user: Tenant, needs: Needs) -> Portion {
+        let (permits, route) = self.permits(needs);
         permits.take(user, route, 0, 1).await
+    }
+
+    /// Whether a user would get a permit without a wait.
+    pub(crate) fn has_permit(&self, user: Tenant, needs: Needs) -> bool {
+        let (permits, route) = self.permits(needs);
+        permits.has_room(user, route, 1)
     }
 
     /// Whether operations of a user that need storage nodes have to wait for a permit.

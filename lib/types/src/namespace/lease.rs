@@ -128,6 +128,7 @@ impl Fact {
 
     /// The top of the snapshot in which this fact lies. Nothing there changes until the snapshot is
     /// removed, so `Inode` of its top stands for all of it (protocol HI5).
+    #[inline]
     pub fn snapshot_top(&self) -> Option<InodeId> {
         match *self {
             Self::Name(id, _) | Self::Names(id) | Self::Directory(id) | Self::Inode(id) => {
@@ -158,6 +159,7 @@ impl Fact {
 
     /// The lease that this fact belongs to, which is a fact itself.
     #[must_use]
+    #[inline]
     pub fn lease(&self) -> Self {
         match self {
             Self::Name(directory, _) | Self::Names(directory) => Self::Names(*directory),

@@ -8,7 +8,7 @@ use crate::{codec::Versioned, id::InodeId, version::TruncateVersion};
 /// The most problems that are described.
 pub const PROBLEMS_MAX: usize = 20;
 /// What users are told about an unfinished file.
-pub const UNFINISHED: &str = "it is unfinished, because its writer has died; write it again, remove it, or `touch` it to upload it as it is";
+pub const UNFINISHED: &str = "it is unfinished, because its writer has died or a write has failed; write it again, remove it, or `touch` it to upload it as it is";
 /// The longest key and the longest reason in the state of an upload. S3 has no longer keys.
 const TEXT_BYTES_MAX: usize = 1024;
 

@@ -45,8 +45,11 @@ impl OpenFiles {
             )),
             references: 0,
         });
+        // A new one has these attributes already.
+        if slot.references > 0 {
+            slot.file.learn(inode);
+        }
         slot.references += 1;
-        slot.file.learn(inode);
         Some(slot.file.clone())
     }
 
