@@ -79,7 +79,7 @@ impl Context {
                     state.log.let_go(inode);
                     last
                 }
-                Order::Free | Order::Recalling => last,
+                Order::Free | Order::Unresolved | Order::Recalling => last,
             }
         };
         if let Some(number) = awaited {
@@ -87,10 +87,13 @@ impl Context {
         }
         if !is_read {
             let state = delegations.lock();
-            if matches!(order, Order::Change(_) | Order::Recalling) {
+            if matches!(
+                order,
+                Order::Change(_) | Order::Unresolved | Order::Recalling
+            ) {
                 state.check_fence()?;
             }
-            passed.epoch = (order != Order::Recalling).then(|| state.epoch());
+            passed.epoch = state.epoch_for(order);
             passed.is_open = matches!(order, Order::Change(_));
         }
         Ok(passed)

@@ -36,6 +36,9 @@ pub(crate) enum Order {
     /// It changes something here. The cache knows of each change that it makes, so the mount defers
     /// nothing that depends on the result.
     Change(InodeId),
+    /// It changes names, and the cache does not know their inodes. This is like `Recalling` unless
+    /// the epoch is ending, in which nothing is deferred any more.
+    Unresolved,
     /// Any other change. The server recalls its units, also from this mount.
     Recalling,
 }
@@ -181,6 +184,17 @@ impl Fence {
 }
 
 impl State {
+    /// The epoch that a request names, so that it does not recall the units of this mount.
+    pub(crate) fn epoch_for(&self, order: Order) -> Option<u64> {
+        let recalls = match order {
+            Order::Recalling => true,
+            // The recall would wait until `End` may be sent.
+            Order::Unresolved => !self.is_ending(),
+            _ => false,
+        };
+        (!recalls).then_some(self.epoch())
+    }
+
     pub(crate) fn check_fence(&self) -> Result<(), Status> {
         self.fence.as_ref().map_or(Ok(()), |it| Err(it.error()))
     }

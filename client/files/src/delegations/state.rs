@@ -103,6 +103,11 @@ impl State {
         self.epoch
     }
 
+    /// Whether `End` is in the log.
+    pub(crate) fn is_ending(&self) -> bool {
+        matches!(self.phase, Phase::Ending { .. })
+    }
+
     /// Whether no request, read or write has to wait for the log.
     pub(crate) fn is_idle(&self) -> bool {
         self.log.last_change().is_none() && self.refused.is_empty() && self.fence.is_none()
@@ -142,7 +147,7 @@ impl State {
     pub(crate) fn may_defer(&mut self, term: Option<u64>, now: Instant) -> bool {
         self.check_term(term, now);
         term.is_some()
-            && !matches!(self.phase, Phase::Ending { .. })
+            && !self.is_ending()
             && self.fence.is_none()
             && self.refused.is_empty()
             && self.paused_until.is_none_or(|until| until <= now)
@@ -261,7 +266,7 @@ impl State {
             epoch: self.epoch,
             first: self.log.committed() + 1,
             entries,
-            is_ending: matches!(self.phase, Phase::Ending { .. }),
+            is_ending: self.is_ending(),
             grant: None,
         })
     }

@@ -541,7 +541,7 @@ impl FileSystem {
         });
         let losing = found.map(|it| it.flatten().map(|inode| self.ctx.cache.change(inode)));
         let order = if found.contains(&None) {
-            Order::Recalling
+            Order::Unresolved
         } else {
             M::order(&request)
         };

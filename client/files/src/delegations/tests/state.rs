@@ -14,6 +14,7 @@ use types::{
 
 use super::{DIRECTORY, FILE, reserved, unlink};
 use crate::delegations::{
+    Order,
     state::State,
     units::{AVOIDED, RECENT},
 };
@@ -301,4 +302,13 @@ fn run_with_a_server(seed: u64) -> usize {
 async fn each_change_is_committed_once_while_the_server_has_its_delegation() {
     let change_count: usize = (0..200).map(run_with_a_server).sum();
     assert!(change_count > 1000, "{change_count}");
+}
+
+#[test]
+fn the_removal_of_an_unknown_name_does_not_wait_for_the_end_of_an_epoch() {
+    let (mut state, now) = holding();
+    assert_eq!(state.epoch_for(Order::Unresolved), None);
+    state.check_term(None, now);
+    assert_eq!(state.epoch_for(Order::Unresolved), Some(1));
+    assert_eq!(state.epoch_for(Order::Recalling), None);
 }
