@@ -164,7 +164,8 @@ fn the_file_of_a_killed_writer_is_named_and_waits_for_a_touch() {
 fn a_file_that_has_not_fitted_into_its_quota_is_unfinished() {
     let (world, directory) = uploading();
     let path = directory.display().to_string();
-    run::penstock(["fileset", "set", &path, "--max-bytes", "2MiB"]).expect_ok("quota");
+    let quota = ["fileset", "set", &path, "--max-bytes", "2MiB"];
+    world.cluster.command(&quota).expect_ok("quota");
     let refused = fs::write(directory.join("model.bin"), vec![1; 5 << 20]).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::QuotaExceeded);
     world.until_status("model.bin: it is unfinished");

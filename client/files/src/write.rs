@@ -34,7 +34,6 @@ use client::{Origin, Requester, check_end};
 use common::{
     buf::RegisteredBuf,
     config::memory::scaled,
-    env::Mistake,
     sync::Mutex,
     trace::{self, Subject},
 };
@@ -180,7 +179,7 @@ impl Writes {
         // (protocol LY6).
         if check_end(&file.layout, offset, bytes).is_err()
             || !file.layout.is_valid()
-            || file.top().is_none() && !self.ctx.env().makes_mistake(Mistake::BufferWithoutTop)
+            || file.top().is_none()
         {
             return Err(source);
         }

@@ -34,7 +34,6 @@ struct Processes {
 pub(crate) struct Writers {
     handles: Mutex<FxHashMap<HandleId, Processes>>,
     processes: Mutex<BTreeMap<u32, (Instant, u32)>>,
-    exits: threads::Exits,
 }
 
 impl Writers {
@@ -60,7 +59,7 @@ impl Writers {
     /// A thread closes a descriptor of a handle. Returns whether a signal ends a writer. Of a
     /// handle that the previous process has opened, each process counts as a writer.
     pub(crate) fn is_killed_at_flush(&self, handle: HandleId, thread: u32) -> bool {
-        if !self.exits.is_exiting(thread) {
+        if !threads::exits(thread) {
             return false;
         }
         let Some(process) = threads::process_in(&threads::status(thread)) else {

@@ -7,15 +7,14 @@
 //! has both, but it can wait for a program that starts from this mount.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::BTreeSet,
     fs::{self, File},
     ops::Range,
     os::unix::fs::FileExt,
-    sync::Arc,
     time::Duration,
 };
 
-use common::{env::Env, sync::Mutex};
+use common::env::Env;
 use rustix::{io::Errno, process::Pid};
 use types::id::InodeId;
 
@@ -26,8 +25,6 @@ const RUN_MIN: Duration = Duration::from_millis(2);
 /// The wait for a thread that cannot be watched: one period of a CPU limit of a cgroup.
 const HIDDEN_WAIT: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(1);
-/// `Exits` keeps a descriptor for so many threads.
-const RECENT_THREADS: usize = 16;
 
 /// Waits until a thread has processed the answers that were sent to it, and for at most
 /// `STALL_MAX`.
@@ -152,32 +149,13 @@ pub(crate) fn process_in(status: &str) -> Option<u32> {
     line?.trim().parse().ok()
 }
 
-/// Finds out whether threads close their files at their end. Each close asks this.
-#[derive(Debug, Default)]
-pub(crate) struct Exits {
-    /// The files `statm` of the last threads, because opening one takes longer than reading it. An
-    /// open file belongs to its thread, and not to a later one with the same number.
-    recent: Mutex<VecDeque<(u32, Arc<File>)>>,
-}
-
-impl Exits {
-    /// A thread that exits has no memory any more, and `statm` is the cheapest file that says so.
-    pub(crate) fn is_exiting(&self, thread: u32) -> bool {
-        let mut size = [0; 2];
-        let mut read = |file: Arc<File>| file.read_exact_at(&mut size, 0).ok();
-        let known = self.recent.lock().iter().find(|it| it.0 == thread).cloned();
-        let known = known.and_then(|it| read(it.1));
-        known.or_else(|| read(self.open(thread)?)).is_some() && size == *b"0 "
-    }
-
-    fn open(&self, thread: u32) -> Option<Arc<File>> {
-        let file = Arc::new(File::open(format!("/proc/{thread}/statm")).ok()?);
-        let mut recent = self.recent.lock();
-        recent.retain(|it| it.0 != thread);
-        recent.truncate(RECENT_THREADS - 1);
-        recent.push_front((thread, file.clone()));
-        Some(file)
-    }
+/// Whether a thread closes its files at its end. It has no memory any more then. Each close asks
+/// this, and `statm` is the cheapest file that says it.
+pub(crate) fn exits(thread: u32) -> bool {
+    let mut size = [0; 2];
+    let read =
+        File::open(format!("/proc/{thread}/statm")).and_then(|it| it.read_exact_at(&mut size, 0));
+    read.is_ok() && size == *b"0 "
 }
 
 /// Whether a thread is in its exit, and a signal was the cause. False if it cannot be seen.
@@ -193,7 +171,7 @@ pub(crate) fn has_died_of_signal(thread: u32) -> bool {
             .parse::<i32>()
             .ok()
     };
-    Exits::default().is_exiting(thread) && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
+    exits(thread) && exit_code().is_some_and(|it| libc::WIFSIGNALED(it))
 }
 
 /// The number of a thread is 0 if it is outside the PID namespace of the mount. `hidepid` hides

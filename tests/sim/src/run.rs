@@ -93,7 +93,7 @@ pub const CHAIN_MISTAKES: [Mistake; 1] = [Mistake::AppendAnywhere];
 
 /// The mistakes with layers that need clients and chains. `meta/tests/filesets/mistakes.rs` has
 /// those that need only metadata servers.
-pub const LAYER_MISTAKES: [Mistake; 14] = [
+pub const LAYER_MISTAKES: [Mistake; 13] = [
     Mistake::FreezeWithoutSeal,
     Mistake::WriteSealed,
     Mistake::SealWithoutWaiting,
@@ -107,7 +107,6 @@ pub const LAYER_MISTAKES: [Mistake; 14] = [
     Mistake::SealBelowLength,
     Mistake::NoLateSeal,
     Mistake::SealBeforeTags,
-    Mistake::BufferWithoutTop,
 ];
 
 /// The mistakes with erasure coding. `directed::coded` finds them.

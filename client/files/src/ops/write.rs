@@ -5,7 +5,6 @@ use std::pin::pin;
 use client::Origin;
 use common::{
     buf::{RegisteredBuf, SharedBuf},
-    env::Mistake,
     trace,
 };
 use futures::future::BoxFuture;
@@ -130,9 +129,7 @@ impl FileSystem {
             self.parts.locks.writable(handle)?;
             let write = self.parts.writes.begin_write(&open).await?;
             file.check_flags(appends)?;
-            if !self.env().makes_mistake(Mistake::BufferWithoutTop) {
-                self.ctx.top_of(file, None).await?;
-            }
+            self.ctx.top_of(file, None).await?;
             let extent = Extent::new(offset, length, appends);
             let filling = self.parts.quotas.reserve(&open, &write, extent).await?;
             let mut progress = pin!(file.progress.notified());

@@ -133,8 +133,6 @@ pub enum Mistake {
     CopyUpAgain,
     /// A truncate leaves the limits of frozen layers as they are (LY7).
     CutOnlyTop,
-    /// A client buffers data for a file without a top layer, so a snapshot lacks that data (LY6).
-    BufferWithoutTop,
     /// A frozen file gets the length that writers have reported, not that of its chunks (LY5).
     LengthFromReports,
     /// A file is frozen in the record of its clone, but not in that of the source (LY8).
