@@ -346,6 +346,12 @@ impl Attempt<'_> {
             .ok_or(Declined::Ordinary)?;
         let inode = self.known(id)?;
         require(!ownership::is_sticky_for(user.acting, &found, &inode))?;
+        // A snapshot keeps its extended attributes, and batches of those could use up the reserve
+        // of a full namespace. Only a server can refuse that.
+        require(
+            !(inode.has_extras() && inode.has_filesets())
+                || self.state.log.pending(Pending::Create(id)).is_some(),
+        )?;
         require(is_inside(&inode, &found) && !self.state.units.is_durable(id, self.now))?;
         Ok((found, inode))
     }
