@@ -65,9 +65,9 @@ pub struct MgmtdConfig {
     /// A node is declared failed when lease and margin have passed since its last heartbeat; the
     /// same on all members.
     pub margin_ms: u64,
-    /// After all replicas of a chain have failed together, how long the first one that returns
-    /// waits for the others, in case its disk has lost writes. It waits twice as long for a node
-    /// that runs again.
+    /// After all replicas of a chain have failed together, how long those that return wait for the
+    /// others, in case their disks have lost writes. They wait twice as long for a node that runs
+    /// again. One replica alone waits without a limit, until you drain the others.
     pub last_serving_wait_ms: u64,
     /// The session of a client expires after this long without renewal.
     pub client_session_ms: u64,

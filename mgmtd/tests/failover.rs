@@ -81,8 +81,7 @@ async fn a_quick_restart_is_noticed_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_one_serves_alone_after_the_wait()
- {
+async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_two_serve_after_the_wait() {
     let group = Group::start(1).await;
     let nodes = three_nodes(&group).await;
     group.create_chains(1, 3).await.unwrap();
@@ -104,18 +103,16 @@ async fn when_all_nodes_die_at_once_all_targets_are_last_serving_and_one_serves_
     // Each of them holds all acknowledged writes.
     let _back = FakeNode::start(&group, 2);
     // The chain waits for the others, because the disk of the first one may have lost writes (DU5).
-    group.env.sleep(Duration::from_secs(29)).await;
+    group.env.sleep(Duration::from_secs(300)).await;
     assert!(all_last(&group.caller.routing().await));
+    let _second = FakeNode::start(&group, 3);
     let back = group
         .caller
         .routing_when(|routing| chain(routing, 1).head().is_some())
         .await;
-    let head = chain(&back, 1).head().unwrap();
-    assert_eq!(back.targets[&head].node, NodeId(2));
-    let others = states(chain(&back, 1))
-        .into_iter()
-        .filter(|(id, _)| *id != head);
-    assert!(others.into_iter().all(|(_, state)| state == Offline));
+    for (id, state) in states(chain(&back, 1)) {
+        assert_eq!(state == Offline, back.targets[&id].node == NodeId(1));
+    }
 }
 
 #[tokio::test(start_paused = true)]

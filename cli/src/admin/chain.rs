@@ -121,7 +121,7 @@ pub(crate) struct ChainRotateArgs {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 WARNING: with --accept-loss, acknowledged writes can be LOST. When all targets of a chain have
-failed, those that served last have every acknowledged write, and the chain waits for one of them.
+failed, those that served last have every acknowledged write, and the chain waits for them.
 Start their nodes first: then nothing is lost. Only if they will never return, choose the target
 that lacks the least. If `penstock status` shows `replica-stale`, that can also be the stale target.
 

@@ -58,8 +58,8 @@ kinds! {
     /// The managers have an older map than the storage nodes. No other check of the managers is
     /// shown then.
     MapBehind = "map-behind", Error;
-    /// No target of a chain serves. Programs that use its files wait. If only some of the nodes
-    /// that served last have returned, they wait 30 s for the others.
+    /// No target of a chain serves. Programs that use its files wait. If only some of the
+    /// replicas that served last are back, two wait 30 s and one waits for a second.
     ChainUnavailable = "chain-unavailable", Error;
     /// A chain waits for a target whose disk is an old copy. That target does not serve, because it
     /// may lack acknowledged writes.

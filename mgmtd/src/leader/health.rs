@@ -184,7 +184,7 @@ impl Judge<'_> {
                 .filter_map(|member| Some(routing.node_of(member.id)?.id))
                 .collect_tree();
             let remedy = format!(
-                "these nodes served last, so start them or repair their disks: {}. If they are lost for ever: penstock admin chain force-last-serving --help",
+                "these nodes served last, so start them or repair their disks: {}. If only one is left, and its disk is no old copy, give up each other one: penstock admin node drain ID --no-wait. If all are lost: penstock admin chain force-last-serving --help",
                 some_of(nodes.iter().map(NodeId::to_string))
             );
             self.add(Kind::ChainUnavailable, "chains", text, remedy);

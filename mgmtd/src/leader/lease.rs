@@ -44,10 +44,12 @@ use common::{
 };
 use types::{
     id::{ChainId, NodeId},
+    job::Scope,
     node::{Node, NodeKind, NodeStatus},
     routing::RoutingInfo,
     rpc::mgmtd::{Heartbeat, StepDown},
     status::Status,
+    target::PublicState,
     version::{ChainVersion, RoutingVersion},
 };
 
@@ -214,6 +216,17 @@ impl LeaseTable {
     /// What the nodes have reported.
     pub(crate) fn heard(&self) -> &Heard {
         &self.heard
+    }
+
+    /// Lets the chains that wait for targets of a node or disk continue without them (DU5). An
+    /// earlier drain does not count, because its operator has not known of this failure.
+    pub(crate) fn give_up(&mut self, cluster: &Cluster, scope: Scope) {
+        let routing = &cluster.routing;
+        let awaited = routing.targets.values().filter(|it| {
+            scope.has(it.node, it.disk) && cluster.state_of(it.id) == Some(PublicState::LastServing)
+        });
+        let versions = awaited.map(|it| (it.id, routing.chains[&it.chain].version));
+        Arc::make_mut(&mut self.heard.given_up).extend(versions);
     }
 
     /// Checks that a heartbeat is not outdated. Renews no lease.

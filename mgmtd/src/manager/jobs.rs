@@ -95,7 +95,12 @@ impl Manager {
             self.lead(|_, cluster, _| check_not_last_meta(cluster, node))??;
         }
         match self.act(Action::StartJob(goal), asked, deadline).await? {
-            Acted::Started(job) => Ok(job),
+            Acted::Started(job) => {
+                if let Some(scope) = goal.empties() {
+                    self.lead(|memory, cluster, _| memory.leases.give_up(cluster, scope))?;
+                }
+                Ok(job)
+            }
             other => Err(unexpected(&other)),
         }
     }

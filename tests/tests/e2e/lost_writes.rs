@@ -11,7 +11,10 @@ use std::{
 use rustix::process::Signal;
 use tests::{binary, cluster::Cluster, process, run, wait};
 
-use super::{health::until_check, jobs::LIMIT};
+use super::{
+    health::until_check,
+    jobs::{LIMIT, admin},
+};
 
 pub(super) const SHAPE: [&str; 6] = ["--storage", "3", "--replicas", "3", "--chains", "2"];
 const FILE_BYTES: usize = 100_000;
@@ -89,6 +92,14 @@ pub(super) fn until_state(cluster: &Cluster, state: &str, count: usize) {
             .then_some(())
             .ok_or(format!("{chains:?}"))
     });
+}
+
+/// Tells the managers that no chain has to wait for these nodes.
+pub(super) fn give_up(cluster: &Cluster, nodes: &[u32]) {
+    until_state(cluster, "last_serving", 3);
+    for node in nodes {
+        admin(cluster, &format!("node drain {node} --no-wait")).expect_ok("node drain");
+    }
 }
 
 /// A cluster with two generations of files, and a copy of the disk of node 1 that has only the
@@ -235,13 +246,35 @@ fn an_only_replica_that_is_stale_waits_for_its_newest_disk_or_an_operator() {
 }
 
 #[test]
-fn a_resync_warns_when_the_good_disks_return_after_the_wait() {
+fn an_old_disk_alone_waits_for_a_second_one_however_late_that_is() {
     let (cluster, copy) = with_old_disk();
     cluster.kill_all();
     copy.exchange();
     cluster.configure("mgmtd-1", "last_serving_wait_ms", "200");
     cluster.start("mgmtd-1");
     cluster.start("storage-1");
+    let check = until_check(&cluster, "chain-unavailable", "error");
+    assert!(
+        check["remedy"].to_string().contains("node drain"),
+        "{check}"
+    );
+    until_check(&cluster, "node-away", "warning");
+    until_state(&cluster, "serving", 0);
+    cluster.start("storage-2");
+    until_state(&cluster, "serving", 2);
+    cluster.dev_up(&[]).expect_ok("dev up");
+    expect_files(&cluster, 2);
+}
+
+#[test]
+fn a_resync_warns_when_good_disks_return_after_they_were_given_up() {
+    let (cluster, copy) = with_old_disk();
+    cluster.kill_all();
+    copy.exchange();
+    cluster.configure("mgmtd-1", "last_serving_wait_ms", "200");
+    cluster.start("mgmtd-1");
+    cluster.start("storage-1");
+    give_up(&cluster, &[2, 3]);
     until_state(&cluster, "serving", 1);
     cluster.start("storage-2");
     until_state(&cluster, "serving", 2);

@@ -7,7 +7,7 @@ use tests::{binary, cluster::Cluster, run, wait};
 use super::{
     health::{until_check, until_healthy},
     jobs::{LIMIT, admin},
-    lost_writes::{OldCopy, SHAPE, expect_files, until_state, write_files},
+    lost_writes::{OldCopy, SHAPE, expect_files, give_up, until_state, write_files},
 };
 
 /// A cluster in which node 1 lacks the second generation of files, and a copy of the manager in
@@ -49,6 +49,7 @@ fn an_old_manager_that_has_overtaken_the_lost_versions_destroys_nothing() {
     cluster.start("mgmtd-1");
     // The manager cannot know better yet: it hears only the node that was away.
     cluster.start("storage-1");
+    give_up(&cluster, &[2, 3]);
     until_state(&cluster, "serving", 1);
     for line in ["job pause", "job resume"].repeat(10) {
         admin(&cluster, line).expect_ok(line);

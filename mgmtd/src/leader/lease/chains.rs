@@ -248,8 +248,8 @@ impl Planner<'_> {
         Some(transition::with_equal_targets(chain, new, &are_equal))
     }
 
-    /// Returns until when a chain waits for the rest of its last serving set, if a part of it has
-    /// returned.
+    /// Returns when to look again at a chain that waits for the rest of its last serving set, of
+    /// which a part has returned (DU5).
     fn waits_for_set(
         &mut self,
         chain: &Chain,
@@ -271,6 +271,10 @@ impl Planner<'_> {
                     .get(&member.id)
                     .is_some_and(|it| self.heard.live(it.node).is_some())
         });
+        // One disk alone may be an old copy, so it waits for a second one that can still return.
+        let may_return = set
+            .clone()
+            .any(|(member, (_, local))| !local.is_alive() && !heard.is_gone(routing, member.id));
         let mut alive = set.map(|(_, (_, local))| local.is_alive());
         if !alive.clone().any(|is_alive| is_alive)
             || self.timers.mistake == Some(Mistake::TrustFirstDisk)
@@ -279,6 +283,9 @@ impl Planner<'_> {
             return None;
         }
         let since = *self.timers.returning.entry(chain.id).or_insert(self.now);
+        if may_return && alive.clone().filter(|is_alive| *is_alive).count() == 1 {
+            return Some(self.now + HEARTBEAT_INTERVAL);
+        }
         let until = since + self.heard.times.last_serving_wait * if is_opening { 2 } else { 1 };
         (self.now < until && !alive.all(|is_alive| is_alive)).then_some(until)
     }

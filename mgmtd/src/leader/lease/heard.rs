@@ -11,7 +11,7 @@ use types::{
     routing::RoutingInfo,
     rpc::mgmtd::{DiskReport, DiskSpace, LateNode, ResyncReport, SpaceReply},
     target::{LocalState, PublicState, Target},
-    version::RoutingVersion,
+    version::{ChainVersion, RoutingVersion},
 };
 
 use super::{
@@ -27,7 +27,7 @@ pub(crate) struct LeaseTimes {
     pub(crate) lease: Duration,
     /// How long after the end of the lease the node is declared failed.
     pub(crate) margin: Duration,
-    /// How long the first target of a last serving set that returns waits for the others.
+    /// How long the targets of a last serving set that return wait for the others.
     pub(crate) last_serving_wait: Duration,
 }
 
@@ -46,6 +46,9 @@ pub(crate) struct Heard {
     pub(super) began: Instant,
     pub(super) nodes: BTreeMap<NodeId, NodeLease>,
     pub(crate) verdicts: Arc<Verdicts>,
+    /// The targets that an operator has drained while their chains waited for them, with the
+    /// versions of these chains (DU5).
+    pub(super) given_up: Arc<BTreeMap<TargetId, ChainVersion>>,
 }
 
 impl Heard {
@@ -56,6 +59,7 @@ impl Heard {
             began,
             nodes,
             verdicts: Arc::default(),
+            given_up: Arc::default(),
         }
     }
 
@@ -74,6 +78,15 @@ impl Heard {
         self.live(routing.targets.get(&target)?.node)?
             .targets
             .get(&target)
+    }
+
+    /// Whether an operator has given up a target, or has replaced its disk.
+    pub(super) fn is_gone(&self, routing: &RoutingInfo, id: TargetId) -> bool {
+        let target = &routing.targets[&id];
+        let mut disks = self.disks_of(target.node).iter();
+        self.given_up.get(&id) == Some(&routing.chains[&target.chain].version)
+            || disks
+                .any(|it| it.disk == target.disk && it.id.is_some() && it.id != target.opened_on)
     }
 
     /// Returns when a node was last heard from. If never, it could have been when this leader

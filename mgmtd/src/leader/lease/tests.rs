@@ -13,7 +13,7 @@ use types::{
     id::{BootId, ChainId, ChainTableId, ClientId, DiskId, DiskIndex, JobId, RequestId, TargetId},
     rpc::mgmtd::{DiskReport, ResyncReport, TargetReport},
     status::StatusCode,
-    target::{LocalState, PublicState},
+    target::LocalState,
     version::{ChainVersion, HeartbeatNumber},
 };
 
@@ -115,7 +115,7 @@ async fn a_target_that_leaves_after_its_node_has_failed_moves_the_fence() {
 /// Checks protocol DU4, DU5.
 #[tokio::test(start_paused = true)]
 async fn a_chain_continues_with_the_highest_sum_when_all_are_back_or_the_wait_is_over() {
-    for (returning, head) in [(&[1, 2, 3][..], 3), (&[1, 2], 2), (&[1], 1)] {
+    for (returning, head) in [(&[1, 2, 3][..], 3), (&[1, 2], 2)] {
         let mut world = World::settled();
         world.sums = [(1, 7), (2, 8), (3, 9)].into();
         world.at(2500).decide();
@@ -136,6 +136,34 @@ async fn a_chain_continues_with_the_highest_sum_when_all_are_back_or_the_wait_is
 
 /// Checks protocol DU5.
 #[tokio::test(start_paused = true)]
+async fn one_target_alone_waits_until_the_others_are_given_up_after_the_failure() {
+    let mut world = World::settled();
+    let give_up = |world: &mut World, node| {
+        let scope = Scope::node(NodeId(node));
+        world.table.give_up(&world.cluster, scope);
+    };
+    give_up(&mut world, 3);
+    world.at(2500).decide();
+    for second in 3..=200 {
+        assert_eq!(world.states(), [LastServing; 3], "{second}");
+        match second {
+            100 => give_up(&mut world, 2),
+            200 => give_up(&mut world, 3),
+            _ => {}
+        }
+        world
+            .at(second * 1000)
+            .report(1, LocalState::Online)
+            .unwrap();
+        // This node runs without its disk.
+        world.report(3, LocalState::Offline).unwrap();
+        world.decide();
+    }
+    assert_eq!(world.states(), [Serving, Offline, Offline]);
+}
+
+/// Checks protocol DU5.
+#[tokio::test(start_paused = true)]
 async fn a_node_that_returns_just_in_time_may_finish_its_merge() {
     let mut world = World::settled();
     world.at(2500).decide();
@@ -145,6 +173,7 @@ async fn a_node_that_returns_just_in_time_may_finish_its_merge() {
             .at(second * 1000)
             .report(1, LocalState::Online)
             .unwrap();
+        world.report(3, LocalState::Online).unwrap();
         if second >= 30 {
             world.report(2, LocalState::Offline).unwrap();
         }
@@ -532,9 +561,10 @@ async fn a_target_that_steps_down_while_all_others_die_belongs_to_the_last_servi
     assert_eq!(world.states(), [LastServing; 3]);
     for ms in [2500, 32_500] {
         world.at(ms).report(1, LocalState::Online).unwrap();
+        world.report(2, LocalState::Online).unwrap();
         world.decide();
     }
-    assert_eq!(world.states(), [Serving, Offline, Offline]);
+    assert_eq!(world.chain().head(), Some(TargetId(1)));
 }
 
 /// OP16. Found by the seeds 22234, 26367 and 27548 of `--access`: the chain continued with only a
