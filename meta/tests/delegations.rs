@@ -112,6 +112,18 @@ async fn a_batch_commits_its_changes_in_order_with_the_times_that_programs_saw()
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_edit_in_a_batch_does_not_look_like_an_edit_of_the_creator() {
+    let (world, top) = one_server().await;
+    let mut mount = Mount::new(&world, 1).await;
+    let [file] = mount.begin(top).await;
+    let edit = entry(file, DeferredChange::Edit(chmod(0o666)));
+    mount.commit(vec![create_entry(top, file), edit]).await;
+    mount.send(vec![LogEntry::End]).await;
+    let found = world.get(file).await.unwrap();
+    assert_eq!((found.mode, found.rare.attribute_version), (0o666, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_batch_can_be_repeated_at_any_server_and_runs_once() {
     let world = World::new().await;
     let top = world.mkdir(ROOT, "top").await;

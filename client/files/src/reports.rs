@@ -122,7 +122,8 @@ impl Reports {
     }
 
     async fn send(&self, file: &OpenFile, durable: bool) -> Result<Option<Inode>, Status> {
-        for _ in 0..TRUNCATES_MAX {
+        let (mut tries, mut refused) = (0, None);
+        while tries < TRUNCATES_MAX {
             let Some(draft) = file.draft() else {
                 return Ok(None);
             };
@@ -139,21 +140,23 @@ impl Reports {
             match reported.await {
                 // This is the stored result of a report that the previous process has sent for the
                 // same request of the kernel. Other threads have written more since.
-                Ok(inode) if draft.is_missing_in(&inode) => {}
+                Ok(inode) if draft.is_missing_in(&inode) => tries += 1,
                 Ok(inode) => {
                     file.state.apply(|it| it.reported(&draft, &inode));
                     if durable {
                         file.state.apply(|it| it.synced(&draft));
                     }
+                    if file.has_edits() {
+                        Box::pin(self.retry_edits(file, &inode, &mut refused)).await?;
+                    }
                     if !file.has_edits() {
                         return Ok(Some(inode));
                     }
-                    Box::pin(self.send_refused_edits(file)).await?;
-                    return self.ctx.fetch(&draft.identity, file).await.map(Some);
                 }
                 // Another client has truncated the file. After the next report, the metadata server
                 // asks the chains for the length.
                 Err(status) if status.code == StatusCode::TruncateVersionMismatch => {
+                    tries += 1;
                     self.ctx.fetch(&draft.identity, file).await?;
                 }
                 Err(status) => {

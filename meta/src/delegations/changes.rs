@@ -221,11 +221,16 @@ async fn edit_inode(
     ledger.check(txn, Unit::of(&inode)).await?;
     prepare_edit(txn, ctx.identity(), &inode, edit).await?;
     let at_ns = limited(ctx, edit.at_ns, inode.times.ctime_ns);
+    let mut counted = inode.clone();
+    counted.attributes_changed(at_ns);
     Edit {
         at_ns,
         ..edit.clone()
     }
     .apply(&mut inode);
+    // The creator of the file may have edits of its own, and reads from the version which of them
+    // were made. So this counts like an ordinary request (protocol CL14).
+    inode.rare.edit().attribute_version = counted.rare.attribute_version;
     store::inode::store(txn, &inode);
     Ok(())
 }

@@ -272,9 +272,13 @@ for number in range(20):
     file = os.open(here, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     os.fchmod(file, 0o666)
     os.utime(file, (1000, 1000))
+    for name in 'user.both', 'user.own':
+        os.setxattr(file, name, b'old')
+    os.setxattr(there, 'user.both', b'new')
     os.chmod(there, 0o400)
     os.utime(there, (2000, 2000))
     os.close(file)
+    assert [os.getxattr(there, it) for it in ('user.both', 'user.own')] == [b'new', b'old']
     for found in os.stat(here), os.stat(there):
         assert (found.st_mode & 0o777, found.st_mtime) == (0o400, 2000), found
 ";

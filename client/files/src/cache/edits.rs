@@ -62,6 +62,15 @@ impl Edits {
         }
     }
 
+    /// Another client has set the extended attributes with these names since.
+    pub(crate) fn forget_xattrs(&mut self, names: &[Vec<u8>]) {
+        for edit in &mut self.list {
+            if matches!(&edit.change, EditChange::Xattr(name, _) if names.contains(name)) {
+                edit.change = EditChange::Attributes(AttrChange::default());
+            }
+        }
+    }
+
     /// Whether another user gives the file to this one.
     pub(crate) fn gives_to(&self, uid: u32) -> bool {
         let sets_owner =

@@ -26,7 +26,7 @@ use client::{Layers, Since};
 use common::env::Instant;
 use types::{
     id::SessionId,
-    inode::{Inode, Modified, signed},
+    inode::{Inode, InodeFlags, Modified, signed},
     rpc::meta::{Edit, EditChange, LengthReport},
     user::Identity,
     version::TruncateVersion,
@@ -364,9 +364,18 @@ impl InodeState {
         std::mem::replace(&mut self.edits, edits)
     }
 
-    /// An ordinary request has made the oldest edit.
-    pub(crate) fn made_first_edit(&mut self) {
-        self.drop_edits(1);
+    /// Makes the edits follow these attributes, which another client has changed. The file has
+    /// extended attributes with these names.
+    pub(crate) fn rebase_edits(&mut self, inode: &Inode, names: &[Vec<u8>]) {
+        let Some(edits) = &mut self.edits else { return };
+        edits.list[0].follows = inode.rare.attribute_version;
+        // Only the edits of this client set this flag here. The names may be theirs then.
+        let has_own = self.edited_from.as_ref().is_none_or(|it| it.has_extras());
+        if !has_own {
+            edits.forget_xattrs(names);
+        }
+        let from = self.edited_from.insert(Box::new(inode.clone()));
+        from.flags.set(InodeFlags::HAS_EXTRAS, has_own);
     }
 
     fn drop_edits(&mut self, count: usize) {

@@ -1,16 +1,14 @@
 //! Commits deferred changes of attributes (protocol CL14). They travel with the next report of
 //! their file. If another client has changed the attributes first, the server refuses them, and
-//! they follow as ordinary requests.
+//! they go with a further report, without what that client has changed.
 
 use std::{sync::Arc, time::Duration};
 
 use common::backoff::Backoff;
 use types::{
-    acl::ACCESS_ATTRIBUTE,
     id::InodeId,
-    rpc::meta::{
-        AttrChange, Edit, EditChange, SetAttr, SetAttrRequest, SetXattr, SetXattrRequest, XattrMode,
-    },
+    inode::Inode,
+    rpc::meta::{Edit, InodeRequest, ListXattrs},
     status::{Status, StatusCode},
     user::Identity,
 };
@@ -19,15 +17,14 @@ use super::{REPORT_PAUSE_MAX, REPORT_PAUSE_MIN, Reports};
 use crate::{
     cache::inode::InodeState,
     context::requests::is_final,
-    operation,
     tables::{open_file::OpenFile, under_way::Work},
 };
 
 /// For how long an edit waits for the close of its file.
 const EDIT_DELAY: Duration = Duration::from_millis(200);
 
-/// An older edit is not sent as an ordinary request. After an outage, a `chmod` could otherwise
-/// open a file that another host has protected long ago.
+/// An older edit does not follow the change of another client. After an outage, a `chmod` could
+/// otherwise open a file that another host has protected long ago.
 const RESEND_LIMIT: Duration = Duration::from_secs(10);
 
 impl Reports {
@@ -80,70 +77,35 @@ impl Reports {
         }
     }
 
-    /// Sends the edits that a report has not made. The caller holds the file's exchange lock.
-    pub(super) async fn send_refused_edits(&self, file: &OpenFile) -> Result<(), Status> {
-        while let Some((author, edit)) = file.state.get(InodeState::first_edit) {
-            // Otherwise the next process could take this request for the one of the operation.
-            let sending = self.send_while_young(&author, file.inode, edit);
-            match operation::without_origin(sending).await {
-                Ok(()) => file.state.apply(InodeState::made_first_edit),
-                Err(status) if is_final(&status) => self.lose_edits(file, status),
-                Err(status) => return Err(status),
-            }
-        }
-        Ok(())
-    }
-
-    /// The limit also ends the repetitions of the request, which have none on a hard mount.
-    async fn send_while_young(
+    /// Prepares the edits that a report has left for the next one, or gives them up. `inode` is its
+    /// reply, and `refused` the edit that the previous report has left. The caller holds the file's
+    /// exchange lock.
+    pub(super) async fn retry_edits(
         &self,
-        author: &Identity,
-        inode: InodeId,
-        edit: Edit,
+        file: &OpenFile,
+        inode: &Inode,
+        refused: &mut Option<Edit>,
     ) -> Result<(), Status> {
-        let env = self.ctx.env();
-        let age = Duration::from_nanos(env.wall().0.saturating_sub(edit.at_ns));
-        if age < RESEND_LIMIT
-            && let Ok(result) = env
-                .timeout(
-                    RESEND_LIMIT.saturating_sub(age),
-                    self.send_edit(author, inode, edit),
-                )
-                .await
-        {
-            return result;
+        let Some((author, edit)) = file.state.get(InodeState::first_edit) else {
+            return Ok(());
+        };
+        let age = Duration::from_nanos(self.ctx.env().wall().0.saturating_sub(edit.at_ns));
+        if edit.is_next(inode) {
+            // It may be newer than the report, so only a second refusal counts.
+            if refused.replace(edit.clone()) != Some(edit) {
+                return Ok(());
+            }
+        } else if age < RESEND_LIMIT {
+            let (mut names, request) = (Vec::new(), InodeRequest { inode: file.inode });
+            if inode.has_extras() {
+                names = self.ctx.ask::<ListXattrs>(&author, &request).await?;
+            }
+            file.state.apply(|it| it.rebase_edits(inode, &names));
+            return Ok(());
         }
         let message = "another client has changed the file while this one was cut off, or the grant no longer allows it";
-        Err(Status::new(StatusCode::DataLost, message))
-    }
-
-    async fn send_edit(&self, author: &Identity, inode: InodeId, edit: Edit) -> Result<(), Status> {
-        let _change = self.ctx.cache.change(inode);
-        let (name, value) = match edit.change {
-            EditChange::Attributes(change) if change == AttrChange::default() => return Ok(()),
-            EditChange::Attributes(change) => {
-                let session = None;
-                let request = SetAttrRequest {
-                    inode,
-                    change,
-                    session,
-                };
-                return self.ctx.ask::<SetAttr>(author, &request).await.map(drop);
-            }
-            EditChange::Acl(acl) => (ACCESS_ATTRIBUTE.to_vec(), acl.to_attribute()),
-            EditChange::Xattr(name, value) => (name, value),
-            EditChange::DefaultAcl(_) => {
-                unreachable!("only directories have one, and only files have reports")
-            }
-        };
-        let mode = XattrMode::Any;
-        let request = SetXattrRequest {
-            inode,
-            name,
-            value,
-            mode,
-        };
-        self.ctx.ask::<SetXattr>(author, &request).await
+        self.lose_edits(file, Status::new(StatusCode::DataLost, message));
+        Ok(())
     }
 
     /// `fsync`, `close` and the end of the client then fail, as for lost data (protocol B6).

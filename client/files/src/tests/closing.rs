@@ -188,7 +188,7 @@ async fn a_flush_returns_the_error_of_a_refused_edit() {
     fixture.another_client_changes_attributes();
     fixture.world.lock().refuses_attributes = true;
     let flushed = fixture.files.flush(handle, LockOwner(1)).await;
-    assert_eq!(flushed.unwrap_err().code, StatusCode::NotPermitted);
+    assert_eq!(flushed.unwrap_err().code, StatusCode::DataLost);
 }
 
 #[tokio::test(start_paused = true)]

@@ -179,7 +179,7 @@ impl World {
         }
         let mut inode = self.inode();
         for edit in edits {
-            if edit.is_next(&inode) {
+            if edit.is_next(&inode) && !self.refuses_attributes {
                 edit.apply(&mut inode);
             }
         }
