@@ -1,6 +1,6 @@
 //! The process of a mount is killed while programs write through it. What was synced, closed or
 //! renamed must be complete afterwards. The rest of each file may contain only what was written
-//! there.
+//! there. The files lie in the root, which is never delegated, so `close` always waits.
 
 use std::{
     fs::{self, File},
@@ -77,7 +77,7 @@ impl Expected {
     }
 }
 
-/// A program: writes files in a directory until the mount is killed, and records what it expects of
+/// A program: writes files with this stem until the mount is killed, and records what it expects of
 /// them.
 type Program = fn(&Killer, &Path, &mut SmallRng, &mut Vec<Expected>) -> Result<(), Killed>;
 
@@ -131,11 +131,11 @@ fn append(
 
 fn overwrite(
     killer: &Killer,
-    dir: &Path,
+    stem: &Path,
     rng: &mut SmallRng,
     files: &mut Vec<Expected>,
 ) -> Result<(), Killed> {
-    let path = dir.join("overwritten");
+    let path = stem.with_extension("overwritten");
     let file = killer.returned(File::create(&path))?;
     files.push(Expected::new(path));
     let history = &mut files.last_mut().expect("it was just added").history;
@@ -157,12 +157,12 @@ fn overwrite(
 
 fn write_small_files(
     killer: &Killer,
-    dir: &Path,
+    stem: &Path,
     rng: &mut SmallRng,
     files: &mut Vec<Expected>,
 ) -> Result<(), Killed> {
     for number in 0.. {
-        let path = dir.join(format!("small-{number}"));
+        let path = stem.with_extension(format!("small-{number}"));
         let mut file = killer.returned(File::create(&path))?;
         files.push(Expected::new(path));
         let history = &mut files.last_mut().expect("it was just added").history;
@@ -185,11 +185,11 @@ fn write_small_files(
 /// rename the name must show the whole content.
 fn replace(
     killer: &Killer,
-    dir: &Path,
+    stem: &Path,
     rng: &mut SmallRng,
     files: &mut Vec<Expected>,
 ) -> Result<(), Killed> {
-    let (new, path) = (dir.join("new"), dir.join("replaced"));
+    let (new, path) = (stem.with_extension("new"), stem.with_extension("replaced"));
     killer.returned(File::create(&path))?;
     files.push(Expected::new(path.clone()));
     loop {
@@ -213,11 +213,35 @@ fn replace(
 }
 
 /// Runs all programs until the mount is killed. Returns what each of them expects.
-fn write_until_killed(killer: &Killer, dir: &Path, seed: u64) -> Vec<Vec<Expected>> {
+fn write_until_killed(killer: &Killer, stem: &Path, seed: u64) -> Vec<Vec<Expected>> {
     const PROGRAMS: [Program; 6] = [
-        |killer, dir, rng, files| append(killer, dir.join("stream"), OFlags::empty(), rng, files),
-        |killer, dir, rng, files| append(killer, dir.join("log"), OFlags::APPEND, rng, files),
-        |killer, dir, rng, files| append(killer, dir.join("synced"), OFlags::DSYNC, rng, files),
+        |killer, stem, rng, files| {
+            append(
+                killer,
+                stem.with_extension("stream"),
+                OFlags::empty(),
+                rng,
+                files,
+            )
+        },
+        |killer, stem, rng, files| {
+            append(
+                killer,
+                stem.with_extension("log"),
+                OFlags::APPEND,
+                rng,
+                files,
+            )
+        },
+        |killer, stem, rng, files| {
+            append(
+                killer,
+                stem.with_extension("synced"),
+                OFlags::DSYNC,
+                rng,
+                files,
+            )
+        },
         overwrite,
         write_small_files,
         replace,
@@ -227,7 +251,7 @@ fn write_until_killed(killer: &Killer, dir: &Path, seed: u64) -> Vec<Vec<Expecte
             scope.spawn(move || {
                 let mut rng = SmallRng::seed_from_u64(seed * 100 + number);
                 let mut files = Vec::new();
-                let ended = program(killer, dir, &mut rng, &mut files);
+                let ended = program(killer, stem, &mut rng, &mut files);
                 assert!(ended.is_err(), "programs write until the mount is killed");
                 files
             })
@@ -265,15 +289,14 @@ fn what_was_synced_or_renamed_survives_the_death_of_the_mount() {
     let mut rounds = Vec::new();
     for round in 0..kills {
         let seed = seed + round;
-        let dir = cluster.mount().join(format!("seed-{seed}"));
-        fs::create_dir(&dir).expect("a directory can be made");
+        let stem = cluster.mount().join(format!("seed-{seed}"));
         let operations = SmallRng::seed_from_u64(seed).random_range(5..OPERATIONS_MAX);
         let killer = Killer {
             mount: cluster.pid("mount"),
             operations_left: AtomicI64::new(operations),
             killed: AtomicBool::new(false),
         };
-        let programs = write_until_killed(&killer, &dir, seed);
+        let programs = write_until_killed(&killer, &stem, seed);
         cluster.dev_up(&[]).expect_ok("dev up");
         let wrong = differences(&programs);
         assert!(

@@ -136,7 +136,11 @@ fn writers_wait_for_their_chains_and_all_others_continue() {
     use_chain(&chain_of(2));
     // Together they have more than the buffer of the mount (256 MiB).
     let many = Files::create(&cluster, "many", 5);
-    let few = Files::create(&cluster, "few", 2);
+    // After so many creates, the mount has reserved ids with layouts of this version of the table.
+    let few = Files {
+        count: 2,
+        ..Files::create(&cluster, "few", 20)
+    };
     use_chain(&chain_of(1));
 
     let prober = Prober::start(&cluster.mount().join("healthy"));

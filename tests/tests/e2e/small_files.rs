@@ -6,6 +6,7 @@ use std::{
     io::Write as _,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
     path::Path,
+    sync::atomic::{AtomicU32, Ordering},
     thread,
     time::{Duration, UNIX_EPOCH},
 };
@@ -299,7 +300,7 @@ fn sixteen_mounts_that_create_files_hardly_disturb_each_other() {
         .map(|number| SecondMount::named(&cluster, &format!("mount-{number}")))
         .collect();
     for (is_shared, limit) in [(false, 0.1), (true, 0.5)] {
-        let before = [served(&meta, &["follow"]), served(&meta, &["create"])];
+        let (before, made) = (served(&meta, &["follow"]), &AtomicU32::new(0));
         let end = wait::now() + Duration::from_secs(10);
         thread::scope(|scope| {
             for (host, mount) in mounts.iter().enumerate() {
@@ -315,12 +316,13 @@ fn sixteen_mounts_that_create_files_hardly_disturb_each_other() {
                     for number in (0..).take_while(|number| *number < 1000 || wait::now() < end) {
                         File::create_new(directory.join(format!("{host}-{number}")))
                             .expect("a file can be made");
+                        made.fetch_add(1, Ordering::Relaxed);
                     }
                 });
             }
         });
-        let creates = served(&meta, &["create"]) - before[1];
-        let follows = (served(&meta, &["follow"]) - before[0]) / creates;
+        let creates = f64::from(made.load(Ordering::Relaxed));
+        let follows = (served(&meta, &["follow"]) - before) / creates;
         run::note(&format!(
             "one directory: {is_shared}; {creates} creates, {follows:.3} Follow for each"
         ));

@@ -346,12 +346,6 @@ impl Attempt<'_> {
             .ok_or(Declined::Ordinary)?;
         let inode = self.known(id)?;
         require(!ownership::is_sticky_for(user.acting, &found, &inode))?;
-        // A snapshot keeps its extended attributes, and batches of those could use up the reserve
-        // of a full namespace. Only a server can refuse that.
-        require(
-            !(inode.has_extras() && inode.has_filesets())
-                || self.state.log.pending(Pending::Create(id)).is_some(),
-        )?;
         require(is_inside(&inode, &found) && !self.state.units.is_durable(id, self.now))?;
         Ok((found, inode))
     }
@@ -359,6 +353,13 @@ impl Attempt<'_> {
     /// Makes sure that the mount holds the units of these inodes.
     fn hold(&mut self, inodes: &[&Inode]) -> Tried<()> {
         let (state, now) = (&mut *self.state, self.now);
+        // A change saves all extended attributes of a file for snapshots. Without such changes, the
+        // log's length bounds what it takes from the reserve of a full namespace (protocol DG14).
+        require(inodes.iter().all(|it| {
+            !(it.has_extras() && it.has_filesets())
+                || it.kind() == FileKind::Directory
+                || state.log.pending(Pending::Create(it.id)).is_some()
+        }))?;
         let units = inodes.iter().map(|it| (Unit::of(it), it.id));
         let lacking = Vec::from_iter(units.clone().filter(|it| !state.units.holds(it.0)));
         require(lacking.iter().all(|it| state.units.may_ask(it.0, now)))?;
@@ -381,8 +382,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Takes an id for a new inode in a directory, and its credit. A file gets a layout whose first
-    /// chain takes writes.
+    /// Takes an id for a new inode in a directory, and its credit. A file gets a layout of the
+    /// newest table, whose first chain takes writes.
     fn new_id(
         &mut self,
         directory: &Inode,
@@ -407,8 +408,11 @@ impl Attempt<'_> {
         }
         let map = self.ctx.client.routing.current();
         let is_usable = |it: &Layout| {
-            it.chain_of(&map, 0)
-                .is_some_and(|chain| chain.head().is_some())
+            let table = map.newest_table(it.table);
+            table.is_some_and(|table| table.version == it.table_version)
+                && it
+                    .chain_of(&map, 0)
+                    .is_some_and(|chain| chain.head().is_some())
         };
         let is_usable = (kind == FileKind::File).then_some(&is_usable as &dyn Fn(&Layout) -> bool);
         let Some((id, layout)) = state.ids.take(layout, is_usable) else {
