@@ -3,7 +3,6 @@
 
 use std::{
     alloc::{GlobalAlloc, Layout},
-    cell::Cell,
     sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
 };
 
@@ -29,11 +28,8 @@ impl Count {
     pub(crate) fn add(self) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         // It needs neither an allocation nor a destructor, so an allocator can use it.
-        thread_local! { static SHARD: Cell<usize> = const { Cell::new(usize::MAX) }; }
-        if SHARD.get() == usize::MAX {
-            SHARD.set(THREADS.fetch_add(1, Relaxed) % SHARDS);
-        }
-        COUNTS[SHARD.get() % SHARDS].0[self as usize].fetch_add(1, Relaxed);
+        thread_local! { static SHARD: usize = THREADS.fetch_add(1, Relaxed) % SHARDS; }
+        SHARD.with(|shard| COUNTS[shard % SHARDS].0[self as usize].fetch_add(1, Relaxed));
     }
 
     pub(crate) fn total(self) -> u64 {

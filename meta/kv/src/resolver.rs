@@ -74,9 +74,11 @@ impl Resolver {
         if read_version < self.oldest {
             return Err(KvError::TooOld);
         }
-        let changed = reads
-            .iter()
-            .any(|range| self.point_written(read_version, range));
+        let newest = self.point_log.back();
+        let changed = newest.is_some_and(|(version, _key)| *version > read_version)
+            && reads
+                .iter()
+                .any(|range| self.point_written(read_version, range));
         let recent = || {
             self.ranges
                 .iter()

@@ -45,6 +45,27 @@ impl ReadHalf for OwnedReadHalf {
     }
 }
 
+/// Reads from a socket that others write to. A short read has emptied the socket, so the next one
+/// waits for the reactor instead of making a system call that fails.
+pub(super) async fn read(socket: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
+    loop {
+        socket.readable().await?;
+        let mut short = None;
+        let result = socket.try_io(Interest::READABLE, || {
+            let count = rustix::io::read(socket, &mut *into)?;
+            if count == 0 || count == into.len() {
+                return Ok(count);
+            }
+            short = Some(count);
+            Err(io::ErrorKind::WouldBlock.into())
+        });
+        match short.map_or(result, Ok) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            result => return result,
+        }
+    }
+}
+
 /// Lets the kernel put bytes of a socket into the memory of a program. See `ReadHalf::land`.
 pub(super) async fn land(
     socket: &TcpStream,

@@ -206,13 +206,7 @@ impl TlsReading {
             self.rest_of_record()?
         };
         self.staged.resize(self.end + wanted, 0);
-        let count = loop {
-            self.socket.stream.readable().await?;
-            match self.socket.stream.try_read(&mut self.staged[self.end..]) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                other => break other?,
-            }
-        };
+        let count = tcp::read(&self.socket.stream, &mut self.staged[self.end..]).await?;
         self.end += count;
         if reads_ahead || self.rest_of_record()? == 0 {
             self.decrypt()?;
@@ -303,13 +297,7 @@ impl ReadHalf for TlsReading {
             return self.decrypted(0, |mut reader| reader.read(into)).await;
         }
         // Nothing is staged: until the encryption ended, only whole records were read.
-        loop {
-            self.socket.stream.readable().await?;
-            match self.socket.stream.try_read(into) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                other => return other,
-            }
-        }
+        tcp::read(&self.socket.stream, into).await
     }
 
     fn can_land(&self) -> bool {

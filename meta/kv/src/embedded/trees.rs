@@ -48,18 +48,24 @@ impl Trees {
     }
 
     pub(super) fn is_short_lived(&self, key: &[u8]) -> bool {
-        let mut ranges = self.short_lived_ranges.iter();
-        ranges.any(|range| range.contains(key))
+        let first = self.ranges_from(key).first();
+        first.is_some_and(|range| *range.begin <= *key)
+    }
+
+    /// The ranges of short-lived records that end after a key.
+    fn ranges_from(&self, key: &[u8]) -> &[KeyRange] {
+        let ranges = &self.short_lived_ranges;
+        &ranges[ranges.partition_point(|range| *range.end <= *key)..]
     }
 
     /// Splits `range` where the tree changes. The parts are in order.
     pub(super) fn parts(&self, range: &KeyRange) -> smallvec::SmallVec<(KeyRange, &Keyspace), 1> {
         let mut parts = smallvec::SmallVec::new();
         let mut rest = range.clone();
-        for short_lived in &self.short_lived_ranges {
+        for short_lived in self.ranges_from(&range.begin) {
             let inside = rest.intersection(short_lived);
             if inside.is_empty() {
-                continue;
+                break;
             }
             let before = KeyRange::new(rest.begin, inside.begin.clone());
             if !before.is_empty() {

@@ -52,10 +52,13 @@ fn shift(crc: u32, table: &ShiftTable) -> u32 {
 }
 
 /// The checksum's contribution after `length` more bytes have been appended.
-fn shift_by(crc: u32, length: u32) -> u32 {
-    let levels = SHIFTS.iter().enumerate();
-    let needed = levels.filter(|(level, _)| length >> level & 1 == 1);
-    needed.fold(crc, |crc, (_, table)| shift(crc, table))
+fn shift_by(mut crc: u32, mut length: u32) -> u32 {
+    let tables = &**SHIFTS;
+    while length != 0 {
+        crc = shift(crc, &tables[length.trailing_zeros() as usize]);
+        length &= length - 1;
+    }
+    crc
 }
 
 /// The checksum of two adjacent pieces of content: `first`, and `next`, which has `length` bytes
