@@ -70,8 +70,20 @@ async fn new_name(
     naming: Naming<'_>,
 ) -> Result<NewName, MetaError> {
     let inode = naming::give_name(txn, ctx, inode, &directory, name, naming).await?;
-    let directory = store::merge_content(txn, directory).await?;
+    let directory = changed_directory(txn, ctx, directory).await?;
     Ok(NewName { inode, directory })
+}
+
+/// The directory for the reply to a change of its names. A deferred change has no reply.
+async fn changed_directory(
+    txn: &mut dyn Transaction,
+    ctx: &Context<'_>,
+    directory: Inode,
+) -> Result<Inode, MetaError> {
+    match ctx.deferred_ns {
+        Some(_) => Ok(directory),
+        None => store::merge_content(txn, directory).await,
+    }
 }
 
 /// The inode as clients see it: a directory gets the times and the link count that its content

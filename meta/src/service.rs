@@ -120,6 +120,8 @@ pub struct Namespace {
     merging: Arc<merge::Queues>,
     /// The number of requests so far.
     served: AtomicU64,
+    /// When the last batch of a mount has arrived.
+    pub(crate) last_batch: Mutex<Option<Instant>>,
 }
 
 impl Namespace {
@@ -159,6 +161,7 @@ impl Namespace {
             clock: RisingClock::default(),
             merging: Arc::default(),
             served: AtomicU64::new(0),
+            last_batch: Mutex::default(),
             queue: FairQueue::new(Duration::from_millis(20), 64),
             kv: leased,
             chunks,

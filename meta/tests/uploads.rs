@@ -287,7 +287,7 @@ async fn what_was_uploaded_is_known_until_the_directory_is_gone() {
 }
 
 #[tokio::test]
-async fn a_file_is_unfinished_from_the_death_of_a_writer_to_the_next_open() {
+async fn a_file_is_unfinished_from_the_death_of_a_writer_to_the_next_change() {
     let world = World::new().await;
     let inode = world.file(ROOT, "a").await.id;
     let is_unfinished = async || world.get(inode).await.unwrap().is_unfinished();
@@ -296,8 +296,16 @@ async fn a_file_is_unfinished_from_the_death_of_a_writer_to_the_next_open() {
     world.lose(inode, lost).await;
     world.close(inode, other, None).await.unwrap();
     assert!(is_unfinished().await, "the other writer cannot finish it");
-    let (session, _) = world.open(inode).await.unwrap();
+    let (idle, _) = world.open(inode).await.unwrap();
+    world.close(inode, idle, None).await.unwrap();
+    assert!(is_unfinished().await, "nothing has changed");
+    let (idle, _) = world.open(inode).await.unwrap();
+    let (writer, _) = world.open(inode).await.unwrap();
+    world.close(inode, idle, None).await.unwrap();
+    world.truncate(inode, 5).await.unwrap();
+    world.close(inode, writer, None).await.unwrap();
     assert!(!is_unfinished().await);
+    let (session, _) = world.open(inode).await.unwrap();
     // A session that has ended changes nothing.
     for (session, expected) in [(lost, false), (session, true)] {
         let request = SetUnfinishedRequest { inode, session };

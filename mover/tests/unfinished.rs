@@ -154,10 +154,51 @@ fn the_file_of_a_killed_writer_is_named_and_waits_for_a_touch() {
     // Outside of a checkpoint, an unfinished file holds up no other one.
     fs::remove_dir_all(directory.join("step-1")).unwrap();
     until_uploaded(&world, "out/again", "whole\n");
+    let mut reopening = fs::OpenOptions::new();
+    drop(
+        reopening
+            .write(true)
+            .open(directory.join("model.bin"))
+            .unwrap(),
+    );
+    world
+        .dataset(&["wait", "/out"])
+        .expect_error(1, &["model.bin", "unfinished"]);
     assert_eq!(world.text("out/model.bin"), None);
     run::ok("touch", [directory.join("model.bin")]);
     world.dataset(&["wait", "/out"]).expect_ok("wait");
     assert_eq!(world.text("out/model.bin").as_deref(), Some("half\n"));
+}
+
+#[test]
+fn a_copy_that_was_made_while_the_file_was_written_is_unfinished() {
+    let (world, directory) = uploading();
+    let work = directory.with_file_name("work");
+    fs::create_dir(&work).unwrap();
+    let mut file = File::create(work.join("model.bin")).unwrap();
+    file.write_all(b"half").unwrap();
+    file.sync_all().unwrap();
+    let clone = |from: &Path, name: &str| {
+        let to = directory.join(name);
+        run::penstock(["clone", from.to_str().unwrap(), to.to_str().unwrap()]).expect_ok("clone");
+    };
+    clone(&work.join("model.bin"), "file");
+    clone(&work, "tree");
+    drop(file);
+    run::ok("sync", [&work]);
+    for name in ["file", "tree/model.bin"] {
+        world
+            .dataset(&["wait", &format!("/out/{name}")])
+            .expect_error(1, &["unfinished"]);
+    }
+    clone(&work.join("model.bin"), "later");
+    until_uploaded(&world, "out/later", "half");
+    let _emptied = File::create(work.join("model.bin")).unwrap();
+    clone(&work.join("model.bin"), "empty");
+    world
+        .dataset(&["wait", "/out/empty"])
+        .expect_error(1, &["unfinished"]);
+    assert_eq!(world.bucket.keys(), ["out/later"]);
 }
 
 #[test]

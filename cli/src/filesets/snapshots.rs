@@ -263,7 +263,7 @@ async fn restore(env: &Env, path: &Path, snapshot: &OsStr, is_json: bool) -> any
     let text = |path: &Path| shown(path.as_os_str().as_bytes());
     for top in &done.without_settings {
         out::warn(&format!(
-            "{} is back without the quotas, trees, caches and other policies that were at or below it",
+            "{} is back, but of the policies at or below it only the quotas are; set trees, caches, uploads and filesets again",
             text(top)
         ));
     }

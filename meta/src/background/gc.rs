@@ -69,6 +69,9 @@ const TRUNCATE_GRACE: Duration = Duration::from_secs(5);
 /// While clients send requests, the collector pauses after each round for this many times the
 /// duration of the round.
 const CLIENTS_SHARE: u32 = 4;
+/// The collector begins when no mount has sent a batch for the first time, or after the second.
+const BURST_GAP: Duration = Duration::from_millis(200);
+const BURST_MAX: Duration = Duration::from_secs(3);
 /// Longer rounds have mostly waited for chains, so the time above this does not count as work.
 const WORK_MAX: Duration = Duration::from_millis(500);
 /// The pause gets shorter as garbage gets older, and is zero at this age. Otherwise the queue could
@@ -188,6 +191,7 @@ impl Collector {
     /// Processes all entries that are due. Returns how long to wait before the next look at the
     /// queue.
     pub async fn collect(&mut self) -> Duration {
+        self.yield_to_batches().await;
         loop {
             let round = match self.read_queue().await {
                 Ok(round) => round,
@@ -218,6 +222,20 @@ impl Collector {
                     () = env.sleep(pause(took, round.age)) => {}
                     () = shutdown.wait() => {}
                 }
+            }
+        }
+    }
+
+    /// Lets a burst of changes, such as the removal of a tree, end before its garbage is collected.
+    async fn yield_to_batches(&self) {
+        let env = &self.namespace.env;
+        let latest = env.now() + BURST_MAX;
+        loop {
+            let last = *self.namespace.last_batch.lock();
+            let end = last.map(|it| latest.min(it + BURST_GAP));
+            match end.map(|it| it.saturating_duration_since(env.now())) {
+                Some(left) if !left.is_zero() => env.sleep(left).await,
+                _ => return,
             }
         }
     }

@@ -64,13 +64,8 @@ pub(crate) fn make(
     origin: Option<&Origin>,
 ) -> Inode {
     let (copy, is_in_snapshot) = (&mut saved.inode, directory.is_in_snapshot());
-    let (stack, old) = (
-        copy.stack(),
-        std::mem::replace(&mut copy.flags, InodeFlags::NONE),
-    );
-    for flag in InodeFlags::OF_CONTENT {
-        copy.flags.set(flag, old.contains(flag));
-    }
+    let stack = copy.stack();
+    copy.flags = store::inode::tags::flags_of_copy(copy);
     copy.flags.set(InodeFlags::IN_SNAPSHOT, is_in_snapshot);
     (copy.id, copy.nlink) = (id, 1);
     // In a snapshot, the key of an inner tree reaches what it has reached before.

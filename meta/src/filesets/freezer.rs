@@ -310,6 +310,7 @@ async fn store_frozen(
     if stack.top.is_some() && store::session::has_writer(txn, file.id).await? {
         // A writer may not have reported its holes yet, and a snapshot will get no report.
         file.flags.set(InodeFlags::HOLES_KNOWN, false);
+        store::inode::tags::note_writer(&mut file)?;
     }
     if pending.is_none() && store::session::is_busy(txn, &file).await? {
         // Otherwise two snapshots with other bytes would compare equal (protocol HI9).

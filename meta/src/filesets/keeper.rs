@@ -90,6 +90,8 @@ pub struct Keeper {
     done: u64,
     /// Why the last task has failed that did.
     failure: Option<String>,
+    /// When this worker has started.
+    started_ns: u64,
     /// The layers that this round converts, each with the file whose task does it.
     converting: Mutex<BTreeMap<InodeId, InodeId>>,
     /// The bytes of the rewrites that are under way, and of those that have just ended.
@@ -108,6 +110,7 @@ impl Keeper {
         shutdown: ShutdownSignal,
     ) -> Self {
         Self {
+            started_ns: namespace.env.wall().0,
             namespace,
             lane,
             timing,

@@ -25,7 +25,6 @@ use crate::{
             slots,
             tasks::{self, Task},
             trash::{self, TrashEntry},
-            trash_tags,
             work::{self, Work},
         },
     },
@@ -103,7 +102,7 @@ pub(crate) async fn keep_name(
     // A quota counts only the last name, so the others need a bound of their own (protocol TS7).
     if !is_last
         && !entry.quotas.is_empty()
-        && !trash_tags::admit_further_name(inode, ctx.now_ns, fileset.trash_seconds)?
+        && !store::inode::tags::admit_further_name(inode, ctx.now_ns, fileset.trash_seconds)?
     {
         return Ok(());
     }
@@ -184,6 +183,16 @@ async fn forget_history(
             work::clear(txn, id, Work::Fill, inode.id);
         }
     }
+    let mut quota = None;
+    if inode.flags.contains(InodeFlags::HAS_POLICIES) {
+        quota = store::limit::load(txn, LimitId::quota(inode.id)).await?;
+    }
+    if quota.is_some() {
+        store::filesets::past::edit_all(txn, inode.id, |it| {
+            store::inode::tags::keep_quota(it, quota.clone())
+        })
+        .await?;
+    }
     let Some(removed_ns) = inode.rare.trashed_ns else {
         return release(txn, ctx, inode).await;
     };
@@ -192,8 +201,7 @@ async fn forget_history(
     }
     let mut saved = Saved::of(txn, inode.clone()).await?;
     if inode.flags.contains(InodeFlags::HAS_POLICIES) {
-        let limits = store::limit::load(txn, LimitId::quota(inode.id)).await?;
-        trash_tags::keep_quota(&mut saved.inode, limits)?;
+        store::inode::tags::keep_quota(&mut saved.inode, quota)?;
     }
     if !inode.has_layers() {
         // Without a reference, its chunks would count as orphans.

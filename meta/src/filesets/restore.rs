@@ -13,14 +13,14 @@ use types::{
     fileset::Origin,
     id::InodeId,
     inode::{FileKind, Inode, InodeData, InodeFlags},
-    limit::{Amount, LimitId},
+    limit::{Amount, LimitId, Limits},
     rpc::meta::{At, RestoreAction, RestoreRequest, RestoreSnapshot, RestoreStep},
     user::Identity,
 };
 
 use super::{
     copies, fill,
-    limits::counting,
+    limits::{counting, setting},
     membership,
     removal::Removed,
     settings,
@@ -44,8 +44,7 @@ const STEPS_MAX: usize = 128;
 const CHANGED: MetaError = refusal("it has changed since the restore began");
 const WRITTEN: MetaError = refusal("it is open for writing");
 const LEFT_OUT: MetaError = refusal("it belongs to a cache or a data set, which no snapshot has");
-const HAS_POLICY: MetaError =
-    refusal("it has a quota or is a tree, which a snapshot cannot bring back");
+const HAS_POLICY: MetaError = refusal("it has a quota or is a tree");
 const NO_PARENT: MetaError = refusal("its directory is missing");
 const NOT_SAVED: MetaError = refusal("the snapshot does not have it");
 
@@ -173,12 +172,12 @@ impl Trees {
         }
         if let Some(wanted) = wanted {
             permission::check(who, &writable(&directory), Access::WRITE)?;
-            let (inode, naming) = if let Some(id) = link {
+            let ((inode, quota), naming) = if let Some(id) = link {
                 let inode = store::inode::require(txn, id, ReadMode::Serializable).await?;
                 if inode.tree != directory.tree {
                     return Err(MetaError::CrossesBorder(Border::Tree));
                 }
-                (inode, Naming::Link)
+                ((inode, None), Naming::Link)
             } else {
                 added = amount(&wanted.inode);
                 (
@@ -186,7 +185,10 @@ impl Trees {
                     Naming::Restore,
                 )
             };
-            naming::give_name(txn, ctx, inode, &directory, name, naming).await?;
+            let inode = naming::give_name(txn, ctx, inode, &directory, name, naming).await?;
+            if let Some(limits) = quota {
+                Box::pin(setting::resume_quota(txn, ctx, inode, limits)).await?;
+            }
         }
         Ok(Some(Usage {
             directory,
@@ -363,7 +365,8 @@ async fn remove(
         .map(|()| freed)
 }
 
-/// A new inode for one of a snapshot. Its owner and its setuid bits are those of a clone.
+/// A new inode for one of a snapshot, and the quota with which that was removed. Its owner and its
+/// setuid bits are those of a clone.
 async fn copy(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
@@ -371,7 +374,7 @@ async fn copy(
     wanted: &Inode,
     directory: &Inode,
     fresh: InodeId,
-) -> Result<Inode, MetaError> {
+) -> Result<(Inode, Option<Limits>), MetaError> {
     let Side::Snapshot(origin) = side else {
         return Err(NOT_SAVED);
     };
@@ -394,7 +397,8 @@ async fn copy(
         saved.inode.mode = permission::without_set_id(&saved.inode);
     }
     saved.xattrs.retain(|(name, _)| name != TREE_NOTE);
-    Ok(copies::make(txn, saved, fresh, directory, None))
+    let quota = store::inode::tags::take_quota(&mut saved.inode)?;
+    Ok((copies::make(txn, saved, fresh, directory, None), quota))
 }
 
 /// Gives a directory its owner, permissions, extended attributes and mtime back.

@@ -28,7 +28,7 @@ use crate::{
             past::Saved,
             references,
             trash::{self, TrashEntry},
-            trash_tags, work,
+            work,
         },
         garbage::Garbage,
         limit::LimitMember,
@@ -371,7 +371,7 @@ async fn restore(
     }
     let mut inode = store::inode::require(txn, id, ReadMode::Serializable).await?;
     inode.rare.edit().trashed_ns = None;
-    let quota = trash_tags::take_quota(&mut inode)?;
+    let quota = store::inode::tags::take_quota(&mut inode)?;
     entry.clear(txn);
     removal::note_restore(txn, ctx, entry);
     work::note_unfilled(txn, &inode);

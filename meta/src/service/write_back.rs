@@ -87,6 +87,7 @@ impl Namespace {
         };
         self.served
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        *self.last_batch.lock() = Some(self.env.now());
         // Each run ends before the entry that has failed in the previous one.
         let mut failed = None;
         while let Err(error) = self

@@ -15,7 +15,6 @@ pub mod slots;
 pub mod snapshot;
 pub mod tasks;
 pub mod trash;
-pub mod trash_tags;
 pub mod work;
 
 /// The prefixes of the records that `store::record` does not decode.

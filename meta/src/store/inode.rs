@@ -1,5 +1,6 @@
 //! `INOD` + inode id -> `Inode`.
 
+pub mod tags;
 pub mod view;
 
 use kv::{ReadMode, Transaction};

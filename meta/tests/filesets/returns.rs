@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 
 use meta::store::{
     self,
-    filesets::trash_tags::{FURTHER_NAMES, FURTHER_NAMES_MAX},
+    inode::tags::{FURTHER_NAMES, FURTHER_NAMES_MAX},
 };
 use types::{
     data_set::DataSet,
@@ -193,6 +193,29 @@ async fn a_directory_comes_back_from_the_trash_with_its_quota() {
         real.wait(DELAY).await;
         assert!(world.run::<ListLimits>(None).await.unwrap().is_empty());
         assert_eq!(restore(&real, "/lab/team").await, Ok(2));
+        let after = world.shown(team).await;
+        assert_eq!((after.limits, after.used), (before.limits, before.used));
+        let refused = world.put(team, "large", 2 * MIB).await;
+        assert_eq!(refused, Err(StatusCode::QuotaExceeded));
+        check(&*world.kv).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_directory_comes_back_from_any_snapshot_with_its_quota() {
+    for wanted in [b"one", b"two"] {
+        let ((real, lab), top) = (protected_lab().await, Path::new(LAB));
+        let (world, team) = (&real.world, real.directory("/lab/team").await);
+        world.put(team, "file", 2 * MIB).await.unwrap();
+        real.filesets().create_snapshot(top, b"one").await.unwrap();
+        set_quota(&real, team, 3 * MIB).await;
+        real.filesets().create_snapshot(top, b"two").await.unwrap();
+        let before = world.shown(team).await;
+        world.unlink(team, "file").await.unwrap();
+        world.run::<Rmdir>(named(lab, "team")).await.unwrap();
+        real.wait(DELAY).await;
+        real.filesets().restore(top, wanted, drop).await.unwrap();
+        let team = real.find("/lab/team").await.unwrap().id;
         let after = world.shown(team).await;
         assert_eq!((after.limits, after.used), (before.limits, before.used));
         let refused = world.put(team, "large", 2 * MIB).await;

@@ -32,7 +32,7 @@ impl fmt::Display for Release {
 }
 
 /// The numbers of the tags that this release knows, as in `docs/internals/format/extensions.md`.
-const KNOWN: &[u16] = &[1, 2, 7, 8, 9];
+const KNOWN: &[u16] = &[1, 2, 7, 8, 9, 10];
 
 /// Names an extension whose value is a `T`.
 #[derive(Debug)]

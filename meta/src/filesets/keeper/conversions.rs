@@ -137,11 +137,13 @@ impl Limits {
 }
 
 /// One step of the sweeps of a fileset. Returns when the next one is due, unless they have ended.
+/// The time before `started_ns` does not count as work, because it can include a long outage.
 pub(crate) async fn sweep(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,
     id: FilesetId,
     limits: Limits,
+    started_ns: u64,
 ) -> Result<Option<u64>, MetaError> {
     let top = fileset::load(txn, id).await?.and_then(|it| it.top);
     let Some((mut record, top)) = CONVERSIONS
@@ -169,7 +171,7 @@ pub(crate) async fn sweep(
         let pause = (seconds * SECOND).max(
             record
                 .counted_ns
-                .saturating_sub(record.began_ns)
+                .saturating_sub(record.began_ns.max(started_ns))
                 .saturating_mul(PAUSE_FACTOR),
         );
         // The second condition is for a clock that was set back.

@@ -60,9 +60,11 @@ impl Keeper {
     }
 
     pub(super) async fn sweep(&self, id: FilesetId) -> Again {
-        let limits = self.limits().await;
-        self.while_due(move |txn, ctx| Box::pin(conversions::sweep(txn, ctx, id, limits)))
-            .await
+        let (limits, started_ns) = (self.limits().await, self.started_ns);
+        self.while_due(move |txn, ctx| {
+            Box::pin(conversions::sweep(txn, ctx, id, limits, started_ns))
+        })
+        .await
     }
 
     /// The next sweep queues a file again that cannot be converted now.

@@ -135,8 +135,8 @@ pub(crate) async fn set(
     Ok(is_complete)
 }
 
-/// Gives a directory that has come back from the trash its quota again (protocol TS6). It is still
-/// empty, so nothing has to be counted.
+/// Gives a directory that has come back from the trash or a snapshot its quota again (protocol
+/// TS6). It is still empty, so nothing has to be counted.
 pub(crate) async fn resume_quota(
     txn: &mut dyn Transaction,
     ctx: &Context<'_>,

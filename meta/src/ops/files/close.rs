@@ -203,6 +203,11 @@ pub async fn end(
             }
         }
     }
+    if store::inode::tags::is_being_written(&inode)
+        && !store::session::has_writer(txn, inode.id).await?
+    {
+        store::inode::tags::end_writing(&mut inode)?;
+    }
     resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
     if writes && inode.rare.layers.as_ref().is_some_and(Stack::may_hide) {
         references::queue_merge(txn, inode.id, ctx.now_ns);

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use kv::{ReadMode, Transaction};
 use types::{
     id::{InodeId, SessionId},
-    inode::{FileKind, Inode, InodeFlags},
+    inode::{FileKind, Inode},
     lease::Fact,
     rpc::meta::{Open, OpenRequest, Reclaim, ReclaimRequest, Run, RunRequest},
     session::FileSession,
@@ -91,8 +91,9 @@ pub(crate) async fn begin_writing(
     store::lacking::check_no_refused_data(txn, inode).await?;
     check_not_running(txn, ctx, inode).await?;
     begin_session(txn, ctx, inode, session).await?;
-    if inode.is_unfinished() {
-        inode.flags.set(InodeFlags::UNFINISHED, false);
+    // A file with a top layer gets the note when that is frozen.
+    if inode.is_unfinished() || inode.stack().top.is_none() {
+        store::inode::tags::begin_writing(inode)?;
         store::inode::store(txn, inode);
     }
     Ok(())

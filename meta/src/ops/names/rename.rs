@@ -110,7 +110,7 @@ impl Operation for Rename {
         }
         directories.dedup_by_key(|directory| directory.id);
         for directory in &mut directories {
-            *directory = store::merge_content(txn, directory.clone()).await?;
+            *directory = crate::ops::changed_directory(txn, ctx, directory.clone()).await?;
         }
         Ok(ChangedNames {
             directories,

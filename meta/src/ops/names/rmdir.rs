@@ -18,7 +18,6 @@ use crate::{
     ops::seen_change,
     resolve,
     rules::permission,
-    store,
 };
 
 #[async_trait]
@@ -55,7 +54,7 @@ impl Operation for Rmdir {
         .await?;
         naming::remove_name(txn, ctx, &found.directory, name).await?;
         Ok(ChangedNames {
-            directories: vec![store::merge_content(txn, found.directory).await?],
+            directories: vec![crate::ops::changed_directory(txn, ctx, found.directory).await?],
             inodes: vec![inode],
             held: None,
         })

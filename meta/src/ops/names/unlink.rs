@@ -20,7 +20,6 @@ use crate::{
     ops::seen_change,
     resolve,
     rules::permission,
-    store,
 };
 
 #[async_trait]
@@ -72,7 +71,7 @@ impl Operation for Unlink {
         )
         .await?;
         Ok(ChangedNames {
-            directories: vec![store::merge_content(txn, found.directory).await?],
+            directories: vec![crate::ops::changed_directory(txn, ctx, found.directory).await?],
             inodes: vec![inode],
             held,
         })

@@ -251,6 +251,21 @@ async fn inode_with_key(
     Ok(found)
 }
 
+/// Changes all saved records of an inode.
+pub(crate) async fn edit_all(
+    txn: &mut dyn Transaction,
+    inode: InodeId,
+    edit: impl Fn(&mut Inode) -> Result<(), MetaError>,
+) -> Result<(), MetaError> {
+    let range = range_of(INODES, &[inode.0]);
+    for (key, value) in kv::read_all(txn, range, ReadMode::Serializable).await? {
+        let mut saved: Saved = decode(&key, &value)?;
+        edit(&mut saved.inode)?;
+        txn.set(&key, &codec::encode(&saved));
+    }
+    Ok(())
+}
+
 /// The saved record that has these references, and its key.
 pub async fn of_holder(
     txn: &mut dyn Transaction,

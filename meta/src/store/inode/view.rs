@@ -138,10 +138,8 @@ pub fn shown(top: &Inode, mut inode: Inode) -> Inode {
         }));
         rare.edit().number = Some(number([source.0, top.number()]));
     }
-    let mut flags = InodeFlags::IN_SNAPSHOT;
-    for flag in InodeFlags::OF_CONTENT {
-        flags.set(flag, inode.flags.contains(flag));
-    }
+    let mut flags = super::tags::flags_of_copy(&inode);
+    flags.set(InodeFlags::IN_SNAPSHOT, true);
     Inode {
         id: id_in(top.id, source),
         flags,

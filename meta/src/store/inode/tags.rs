@@ -1,20 +1,24 @@
-//! What the trash notes in the extensions of an inode (protocol TS6, TS7). These notes move into
-//! the trash with their inode and end with it, also on a server that does not know them.
+//! What servers note in the extensions of an inode (protocol TS6, TS7, DS30). These notes stay with
+//! their inode, also in the trash and on a server that does not know them.
 
 use serde::{Serialize, de::DeserializeOwned};
 use types::{
     extension::{BYTES_MAX, Tag},
-    inode::Inode,
+    inode::{Inode, InodeFlags},
     limit::Limits,
 };
 
 use crate::error::MetaError;
 
-/// The quota of a directory in the trash.
+/// The quota of a removed directory, in the trash and in snapshots.
 const QUOTA: Tag<Limits> = Tag::optional(7);
 
 /// A time, and how many further names of the file have gone to the trash since.
 pub const FURTHER_NAMES: Tag<(u64, u32)> = Tag::optional(8);
+
+/// A write session has not ended yet, so a copy of the file is unfinished. The value is the
+/// modification time and the length with which the file was unfinished before that session.
+const WRITING: Tag<Option<(i64, u64)>> = Tag::optional(10);
 
 /// The most further names of a file that go to the trash within its time. All names that a file can
 /// have may be removed, restored and removed again.
@@ -40,7 +44,7 @@ fn set<T: Serialize>(inode: &mut Inode, tag: &Tag<T>, value: &T) -> Result<(), M
     })
 }
 
-/// Notes which quota a directory has when it moves into the trash.
+/// Notes which quota a directory has when it is removed.
 pub(crate) fn keep_quota(directory: &mut Inode, limits: Option<Limits>) -> Result<(), MetaError> {
     let Some(limits) = limits else {
         // A server of release 0.3.0 restores a directory without taking the note.
@@ -72,4 +76,48 @@ pub(crate) fn admit_further_name(
         return Ok(false);
     }
     set(file, &FURTHER_NAMES, &(since_ns, count + 1)).map(|()| true)
+}
+
+/// Whether `begin_writing` or `note_writer` is in effect.
+pub(crate) fn is_being_written(file: &Inode) -> bool {
+    get(file, &WRITING).is_ok_and(|it| it.is_some())
+}
+
+/// Notes a new write session, and lets it decide whether an unfinished file is finished.
+pub(crate) fn begin_writing(file: &mut Inode) -> Result<(), MetaError> {
+    if !file.is_unfinished() {
+        return note_writer(file);
+    }
+    file.flags.set(InodeFlags::UNFINISHED, false);
+    let content = (file.times.mtime_ns, file.length());
+    set(file, &WRITING, &Some(content))
+}
+
+/// To be called when a snapshot or a clone gets the content of a file that has a writer.
+pub(crate) fn note_writer(file: &mut Inode) -> Result<(), MetaError> {
+    if is_being_written(file) {
+        return Ok(());
+    }
+    set(file, &WRITING, &None)
+}
+
+/// To be called after the last write session. An unfinished file stays so if nothing has changed.
+pub(crate) fn end_writing(file: &mut Inode) -> Result<(), MetaError> {
+    if get(file, &WRITING)? == Some(Some((file.times.mtime_ns, file.length()))) {
+        file.flags.set(InodeFlags::UNFINISHED, true);
+    }
+    file.rare.edit().extensions.remove(&WRITING);
+    Ok(())
+}
+
+/// The flags that a copy of an inode has, also in a snapshot.
+pub(crate) fn flags_of_copy(source: &Inode) -> InodeFlags {
+    let mut flags = InodeFlags::NONE;
+    for flag in InodeFlags::OF_CONTENT {
+        flags.set(flag, source.flags.contains(flag));
+    }
+    if is_being_written(source) {
+        flags.set(InodeFlags::UNFINISHED, true);
+    }
+    flags
 }
