@@ -6,9 +6,8 @@ import os
 import re
 import signal
 import subprocess
-import time
 
-from processes import ROLES
+from processes import ROLES, until
 
 FUSE = {1: "LOOKUP", 2: "FORGET", 3: "GETATTR", 4: "SETATTR", 10: "UNLINK", 14: "OPEN", 15: "READ", 16: "WRITE", 18: "RELEASE",
         20: "FSYNC", 22: "GETXATTR", 25: "FLUSH", 35: "CREATE", 42: "BATCH_FORGET", 52: "STATX"}
@@ -79,12 +78,16 @@ def native(cluster, work):
     return found
 
 
+def is_traced(process):
+    return not any("TracerPid:\t0\n" in open(it).read() for it in glob.glob(f"/proc/{process.pid}/task/*/status"))
+
+
 def strace(cluster, role, work):
     found, processes = collections.Counter(), cluster.of(role)
     devices = {os.path.basename(it) for it in glob.glob(f"/proc/{processes[0].pid}/fd/*") if os.path.realpath(it) == "/dev/fuse"}
     tracer = subprocess.Popen(["strace", "-ff", "-qq", "-xx", "-s", "8", "-o", cluster.top + "/strace", *(f"-p{it.pid}" for it in processes)])
     try:
-        time.sleep(0.3)
+        until(lambda: all(map(is_traced, processes)), "the start of strace")
         work()
     finally:
         tracer.send_signal(signal.SIGINT), tracer.wait()
