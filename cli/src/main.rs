@@ -93,7 +93,7 @@ fn workers_max(command: &Command) -> usize {
         // The other half of the processors is for the servers that the benchmark starts.
         Command::Bench(_) => dev::share_of_processors(2).unwrap_or(1),
         Command::Meta(_) | Command::Storage(_) => role::WORKERS_MAX,
-        Command::Mount(args) if args.serve => 16,
+        Command::Mount(args) if args.serve => role::WORKERS_MAX.min(16 * common::host::size()),
         Command::Mgmtd(_) => 8,
         _ => 2,
     }

@@ -83,7 +83,7 @@ impl Default for ClientOptions {
             connect_limit: Duration::from_secs(30),
             free_buffer_bytes: scaled(32 << 20).max(4 << 20),
             transports: Transports::automatic(),
-            net: NetConfig::default(),
+            net: NetConfig::for_this_host(),
             storage: StorageOptions::default(),
             handover: Handover::default(),
             cluster_file: None,

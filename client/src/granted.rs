@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use common::sync::Mutex;
+use common::sync::{Mutex, Skippable};
 use types::{
     capability::{Capability, Right},
     grant::Grant,
@@ -27,7 +27,7 @@ const GENERATION: usize = 200_000;
 /// The grant of this client's key, and the capabilities that it has got for files.
 #[derive(Debug, Default)]
 pub struct Granted {
-    grant: Mutex<Option<Arc<Grant>>>,
+    grant: Skippable<Option<Arc<Grant>>>,
     top: OnceLock<InodeId>,
     /// Whether servers ask for capabilities. It is the only thing that a client without a grant
     /// reads for each request.
@@ -74,7 +74,7 @@ impl<T: Copy> Generations<T> {
 impl Granted {
     /// The grant as the manager has sent it last, which is every 10 s.
     pub fn grant(&self) -> Option<Arc<Grant>> {
-        self.grant.lock().clone()
+        self.grant.lock_unless_idle()?.clone()
     }
 
     /// The directory that this client sees as the root. It stays the same when the grant changes.

@@ -9,11 +9,15 @@
 //! has ended, before the program is told.
 
 mod cuts;
+mod invalidations;
 
 use std::{
-    hash::BuildHasher as _,
+    fmt,
     pin::pin,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{Ordering, fence},
+    },
     time::Duration,
 };
 
@@ -23,9 +27,9 @@ use common::{
     sync::Mutex,
     trace,
 };
+use crossbeam_utils::atomic::AtomicCell;
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use handover::{Counter, Handover, monotonic_ns};
-use rustc_hash::FxBuildHasher;
 use types::{
     id::InodeId,
     lease::{Fact, MARGIN, TERM},
@@ -35,12 +39,12 @@ use types::{
 };
 
 pub use self::cuts::MaySend;
-use self::cuts::{Cuts, Moment};
+use self::{
+    cuts::{Cuts, Moment},
+    invalidations::{Invalidations, Key},
+};
 use crate::MetaClient;
 
-/// Facts share this number of slots by their hashes. A change makes all facts of its slot invalid,
-/// which only costs requests.
-const SLOTS: usize = 1 << 16;
 /// The pause after a failed `Follow`.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long programs may use what a notice names, before this client gives up its term. By then,
@@ -143,21 +147,12 @@ enum Validity {
 struct State {
     /// The number of events so far: notices, own changes and new terms.
     number: u64,
-    /// The number of the last notice for each slot.
-    notices: Vec<u64>,
-    /// For each slot: the hash of the last fact that this client has changed, the number of that
-    /// change, and the number of the last change of a fact with another hash. A mount that copies a
-    /// tree would otherwise make much of what it knows invalid.
-    changes: Vec<[u64; 3]>,
-    /// The number with which all earlier answers became invalid.
-    forgotten: u64,
     /// The number with which the term began, or was renewed too late.
     unbroken: u64,
     /// See `MetaLeases::set_delegated`.
     is_delegated: bool,
     /// The number with which the term began.
     term_began: u64,
-    validity: Validity,
     cuts: Cuts,
     /// The value of `term_began` for which `MetaLeases::note_reported` was called.
     reported: Option<u64>,
@@ -172,36 +167,28 @@ impl State {
         self.number += 1;
         self.number
     }
+}
 
-    /// Notes that another client changes this fact.
-    fn notice(&mut self, fact: &Fact, number: u64) {
-        self.notices[slot(fact)] = number;
-        let implied = match *fact {
-            // The author of a removal gets no other notice, and its programs must not open the
-            // file without asking.
-            Fact::File(inode) => Fact::Inode(inode),
-            Fact::Name(directory, _) => Fact::Directory(directory),
-            _ => return,
-        };
-        self.notices[slot(&implied)] = number;
-    }
+/// What holds for all answers.
+#[derive(Clone, Copy, Debug)]
+struct Standing {
+    validity: Validity,
+    /// The number with which all earlier answers became invalid.
+    forgotten: u64,
+}
 
-    /// No own change of the fact with this hash has a higher number.
-    fn last_change(&self, hash: u64) -> u64 {
-        let [known, last, other] = self.changes[index(hash)];
-        if known == hash { last } else { other }
-    }
+/// What each use of an answer reads without a lock. Only the holder of the lock of `State` changes
+/// it.
+struct Published {
+    /// It changes after `invalid` and is read before it. So a reader that finds a term renewed also
+    /// finds the notices that came with the renewal.
+    standing: AtomicCell<Standing>,
+    invalid: Invalidations,
+}
 
-    /// Notes an own change of the fact with this hash, and returns its number.
-    fn change(&mut self, hash: u64) -> u64 {
-        let number = self.next();
-        let slot = &mut self.changes[index(hash)];
-        *slot = [
-            hash,
-            number,
-            if slot[0] == hash { slot[2] } else { slot[1] },
-        ];
-        number
+impl fmt::Debug for Published {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.standing.load().fmt(f)
     }
 }
 
@@ -210,22 +197,8 @@ impl State {
 pub struct MetaLeases {
     env: Env,
     state: Arc<Mutex<State>>,
+    published: Arc<Published>,
     handover: Handover,
-}
-
-fn hash(fact: &Fact) -> u64 {
-    let whole = fact.snapshot_top().map(Fact::Inode);
-    let fact = whole.as_ref().unwrap_or(fact);
-    // Without a random seed, so that a simulated run can be repeated.
-    FxBuildHasher.hash_one(fact)
-}
-
-fn index(hash: u64) -> usize {
-    usize::try_from(hash % SLOTS as u64).unwrap_or_default()
-}
-
-fn slot(fact: &Fact) -> usize {
-    index(hash(fact))
 }
 
 impl MetaLeases {
@@ -233,13 +206,9 @@ impl MetaLeases {
     pub fn new(env: &Env) -> Self {
         let state = State {
             number: 0,
-            notices: vec![0; SLOTS],
-            changes: vec![[0; 3]; SLOTS],
-            forgotten: 0,
             unbroken: 0,
             is_delegated: false,
             term_began: 0,
-            validity: Validity::None,
             cuts: Cuts::default(),
             reported: None,
             asked: None,
@@ -248,8 +217,34 @@ impl MetaLeases {
         Self {
             env: env.clone(),
             state: Arc::new(Mutex::new(state)),
+            published: Arc::new(Published {
+                standing: AtomicCell::new(Standing {
+                    validity: Validity::None,
+                    forgotten: 0,
+                }),
+                invalid: Invalidations::new(),
+            }),
             handover: Handover::default(),
         }
+    }
+
+    fn standing(&self) -> Standing {
+        // With the fences behind all changes: an open that notes itself and then reads this either
+        // finds a notice, or is found by the code that handles the notice.
+        fence(Ordering::SeqCst);
+        self.published.standing.load()
+    }
+
+    /// `_locked` shows that the caller is the only one who changes it.
+    fn publish(&self, _locked: &mut State, change: impl FnOnce(&mut Standing)) {
+        let mut standing = self.standing();
+        change(&mut standing);
+        self.published.standing.store(standing);
+        fence(Ordering::SeqCst);
+    }
+
+    fn set_validity(&self, validity: Validity) {
+        self.publish(&mut self.state.lock(), |it| it.validity = validity);
     }
 
     /// Continues with the silence and the cut of the previous process, which no server knows, and
@@ -338,7 +333,10 @@ impl MetaLeases {
     pub(crate) fn except(&self, facts: &[Fact]) {
         let mut state = self.state.lock();
         let number = state.next();
-        facts.iter().for_each(|fact| state.notice(fact, number));
+        for fact in facts {
+            self.published.invalid.notice(fact, number);
+        }
+        fence(Ordering::SeqCst);
     }
 
     fn since(&self, number: u64) -> Since {
@@ -353,40 +351,47 @@ impl MetaLeases {
     /// Uses answers again for this long after they were asked for. This is for a client that does
     /// not [`follow`](Self::follow) leases.
     pub fn trust_for(&self, valid: Duration) {
-        self.state.lock().validity = Validity::Timed(valid);
+        // A longer time could overflow the clock.
+        let valid = valid.min(Duration::from_secs(u32::MAX.into()));
+        self.set_validity(Validity::Timed(valid));
     }
 
     /// How long a fact is still valid that was asked for at `since`.
     pub fn left(&self, fact: &Fact, since: Since) -> Duration {
-        let (state, now) = (self.state.lock(), self.env.now());
-        let hash = hash(fact);
-        let (own, lease) = (index(hash), slot(&fact.lease()));
-        if state.last_change(hash) > since.changes {
-            return Duration::ZERO;
+        let until = self.valid_until(fact, since);
+        until.map_or(Duration::ZERO, |it| {
+            it.saturating_duration_since(self.env.now())
+        })
+    }
+
+    /// Whether `left` is more than zero.
+    pub fn is_valid(&self, fact: &Fact, since: Since) -> bool {
+        let until = self.valid_until(fact, since);
+        until.is_some_and(|until| until > self.env.now())
+    }
+
+    fn valid_until(&self, fact: &Fact, since: Since) -> Option<Instant> {
+        let (standing, invalid, key) = (self.standing(), &self.published.invalid, Key::of(fact));
+        if invalid.last_change(key) > since.changes {
+            return None;
         }
-        match state.validity {
-            Validity::None | Validity::Expected => Duration::ZERO,
-            Validity::Timed(valid) => {
-                valid.saturating_sub(now.saturating_duration_since(since.asked))
-            }
+        match standing.validity {
+            Validity::None | Validity::Expected => None,
+            Validity::Timed(valid) => Some(since.asked + valid),
             Validity::Leased(until) => {
                 let is_deaf =
                     matches!(fact, Fact::Name(..)) && self.env.makes_mistake(Mistake::KeepName);
                 let notice = if is_deaf {
                     0
                 } else {
-                    state.notices[own].max(state.notices[lease])
+                    invalid.last_notice(fact, key)
                 };
                 let last = if self.env.makes_mistake(Mistake::KeepOtherTerm) {
                     notice
                 } else {
-                    notice.max(state.forgotten)
+                    notice.max(standing.forgotten)
                 };
-                if since.is_cacheable && last <= since.notices {
-                    until.saturating_duration_since(now)
-                } else {
-                    Duration::ZERO
-                }
+                (since.is_cacheable && last <= since.notices).then_some(until)
             }
         }
     }
@@ -397,34 +402,36 @@ impl MetaLeases {
         let facts = [Fact::Inode, Fact::Directory, Fact::Names];
         facts
             .into_iter()
-            .all(|fact| !self.left(&fact(directory), since).is_zero())
+            .all(|fact| self.is_valid(&fact(directory), since))
     }
 
     /// Whether what was asked for at `since` can never be valid again. `left` is also zero while a
     /// term waits for its renewal.
     pub fn is_outdated(&self, fact: &Fact, since: Since) -> bool {
-        let (state, own) = (self.state.lock(), slot(fact));
-        let notice = state.notices[own].max(state.notices[slot(&fact.lease())]);
-        state.last_change(hash(fact)) > since.changes || notice.max(state.forgotten) > since.notices
+        // Without the lock, the change of another fact could count for a moment.
+        let _exact = self.state.lock();
+        let (standing, invalid, key) = (self.standing(), &self.published.invalid, Key::of(fact));
+        let notice = invalid.last_notice(fact, key).max(standing.forgotten);
+        invalid.last_change(key) > since.changes || notice > since.notices
     }
 
     /// Whether another client may have changed this fact since `Since::notified` returned this
     /// number. False if this client has had no term since `began`: then it is not told of changes,
     /// and its reads must not wait for a metadata server that may be away.
     pub fn was_notified_since(&self, fact: &Fact, notified: u64, began: Instant) -> bool {
-        let state = self.state.lock();
-        if !matches!(state.validity, Validity::Leased(until) if until > began) {
+        let standing = self.standing();
+        if !matches!(standing.validity, Validity::Leased(until) if until > began) {
             return false;
         }
-        let last = state.notices[slot(fact)].max(state.notices[slot(&fact.lease())]);
-        last.max(state.forgotten) > notified
+        let last = self.published.invalid.last_notice(fact, Key::of(fact));
+        last.max(standing.forgotten) > notified
     }
 
     /// The present term. After another one has begun, the server may have given away what this
     /// client had. `None` without leases.
     pub fn term(&self) -> Option<u64> {
         let state = self.state.lock();
-        match state.validity {
+        match self.standing().validity {
             Validity::Leased(until) if until > self.env.now() => Some(state.term_began),
             _ => None,
         }
@@ -433,7 +440,7 @@ impl MetaLeases {
     /// Like `term`, but the number also changes when the term was renewed after its end.
     pub fn unbroken_term(&self) -> Option<u64> {
         let state = self.state.lock();
-        matches!(state.validity, Validity::Leased(until) if until > self.env.now())
+        matches!(self.standing().validity, Validity::Leased(until) if until > self.env.now())
             .then_some(state.unbroken)
     }
 
@@ -446,22 +453,24 @@ impl MetaLeases {
     /// Makes all answers so far invalid.
     pub fn forget_all(&self) {
         let mut state = self.state.lock();
-        state.forgotten = state.next();
+        let number = state.next();
+        self.publish(&mut state, |it| it.forgotten = number);
     }
 
     /// Whether this client has changed a fact since then, or may have.
     pub fn was_changed_since(&self, fact: &Fact, since: Since) -> bool {
-        self.state.lock().last_change(hash(fact)) > since.changes
+        let _exact = self.state.lock();
+        self.published.invalid.last_change(Key::of(fact)) > since.changes
     }
 
     /// Whether the servers tell this client of changes.
     pub fn are_granted(&self) -> bool {
-        matches!(self.state.lock().validity, Validity::Leased(_))
+        matches!(self.standing().validity, Validity::Leased(_))
     }
 
     /// To be called before [`follow`](Self::follow) if data of the previous process has to be sent.
     pub fn expect(&self) {
-        self.state.lock().validity = Validity::Expected;
+        self.set_validity(Validity::Expected);
     }
 
     /// Whether data may be sent that programs have written at this time.
@@ -471,7 +480,7 @@ impl MetaLeases {
     /// no metadata server runs.
     pub fn may_send(&self, written: Instant) -> MaySend {
         let state = self.state.lock();
-        match state.validity {
+        match self.standing().validity {
             Validity::None | Validity::Timed(_) => MaySend::Now,
             Validity::Expected => MaySend::Later,
             Validity::Leased(_) => state.cuts.may_send(written, Moment::now(&self.env)),
@@ -511,15 +520,16 @@ impl MetaLeases {
 
     /// Notes that this client has changed something, or may have.
     pub fn changed(&self, fact: &Fact) {
-        self.state.lock().change(hash(fact));
+        let (key, mut state) = (Key::of(fact), self.state.lock());
+        self.published.invalid.change(key, state.next());
     }
 
     /// Notes that this client has changed something, and that the reply has the new state. `since`
     /// is from before the change. Returns since when the new state is known.
     pub fn changed_to(&self, fact: &Fact, since: Since) -> Since {
-        let (hash, mut state) = (hash(fact), self.state.lock());
-        let before = state.last_change(hash);
-        let number = state.change(hash);
+        let (key, invalid, mut state) = (Key::of(fact), &self.published.invalid, self.state.lock());
+        let (before, number) = (invalid.last_change(key), state.next());
+        invalid.change(key, number);
         // Otherwise another own change was under way at the same time, and the reply may lack it.
         let is_complete = before <= since.changes;
         Since {
@@ -601,7 +611,8 @@ impl MetaLeases {
     async fn end(&self, meta: &MetaClient, last: &FollowReply) {
         {
             let mut state = self.state.lock();
-            (state.validity, state.term) = (Validity::None, None);
+            state.term = None;
+            self.publish(&mut state, |it| it.validity = Validity::None);
         }
         if last.term != 0 {
             let request = FollowRequest {
@@ -637,18 +648,18 @@ impl MetaLeases {
     /// Takes the answer to a `Follow` that was sent at `sent`.
     fn take(&self, reply: &FollowReply, last_term: u64, sent: Moment) {
         let mut state = self.state.lock();
-        let number = state.next();
-        if reply.term != last_term || !matches!(state.validity, Validity::Leased(_)) {
-            (state.term_began, state.forgotten, state.unbroken) = (number, number, number);
+        let (number, mut standing) = (state.next(), self.standing());
+        if reply.term != last_term || !matches!(standing.validity, Validity::Leased(_)) {
+            (state.term_began, standing.forgotten, state.unbroken) = (number, number, number);
             state.term = Some(reply.term);
-        } else if matches!(state.validity, Validity::Leased(until) if until <= self.env.now()) {
+        } else if matches!(standing.validity, Validity::Leased(until) if until <= self.env.now()) {
             state.unbroken = number;
             if state.is_delegated {
-                state.forgotten = number;
+                standing.forgotten = number;
             }
         }
         // A new client has no old data.
-        let away = reply.away.filter(|_| state.validity != Validity::None);
+        let away = reply.away.filter(|_| standing.validity != Validity::None);
         let cut = state.cuts.answered(sent, away, Moment::now(&self.env));
         // In this order. If the process dies in between, the next one still counts the silence, and
         // notices the cut again.
@@ -661,9 +672,10 @@ impl MetaLeases {
             self.keep(Counter::Polled, monotonic_ns().saturating_sub(age));
         }
         for fact in &reply.notices {
-            state.notice(fact, number);
+            self.published.invalid.notice(fact, number);
         }
-        state.validity = Validity::Leased(sent.at + TERM);
+        standing.validity = Validity::Leased(sent.at + TERM);
+        self.publish(&mut state, |it| *it = standing);
     }
 }
 
@@ -696,7 +708,7 @@ mod tests {
         let (env, handover) = (Env::real(), Handover::create().unwrap());
         let process = || {
             let leases = MetaLeases::new(&env).kept_in(&handover);
-            leases.state.lock().validity = Validity::Expected;
+            leases.set_validity(Validity::Expected);
             leases
         };
         let away = types::rpc::meta::Away {
@@ -728,7 +740,7 @@ mod tests {
         let first = MetaLeases::new(&env).kept_in(&handover);
         first.note_heard(Some(999_000_000_000));
         let next = MetaLeases::new(&env).kept_in(&handover);
-        next.state.lock().validity = Validity::Expected;
+        next.set_validity(Validity::Expected);
         let away = types::rpc::meta::Away {
             ms: 500_000,
             now_ns: 1_000_000_000_000,

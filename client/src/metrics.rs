@@ -1,4 +1,6 @@
 //! The names of this crate's metrics, and the only functions that record them.
+//!
+//! Those that each read or write changes are looked up once.
 
 use std::sync::LazyLock;
 
@@ -20,13 +22,13 @@ const DECODED_BYTES: &str = "client_decoded_bytes_total";
 const RESTING_CHANNELS: &str = "client_resting_channels_total";
 
 pub(crate) fn bytes_read(count: usize) {
-    // Looked up once: this is for each read.
     static READ: LazyLock<Counter> = LazyLock::new(|| counter!(BYTES, "direction" => "read"));
     READ.increment(count as u64);
 }
 
 pub(crate) fn bytes_written(count: usize) {
-    counter!(BYTES, "direction" => "written").increment(count as u64);
+    static WRITTEN: LazyLock<Counter> = LazyLock::new(|| counter!(BYTES, "direction" => "written"));
+    WRITTEN.increment(count as u64);
 }
 
 pub(crate) fn corrupt_read() {

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use common::sync::Mutex;
+use common::sync::{Mutex, Skippable};
 use handover::{Found, Handover, HandoverRecord, Kind, monotonic_ns};
 use serde::{Deserialize, Serialize};
 use types::{
@@ -96,11 +96,11 @@ pub struct Origins {
     handover: Handover,
     ids: Arc<RequestIds>,
     /// What the previous process has sent, by the number of the operation.
-    earlier: Mutex<BTreeMap<u64, Vec<Found<Change>>>>,
+    earlier: Skippable<BTreeMap<u64, Vec<Found<Change>>>>,
     /// What it has appended to files, by the number of the operation.
-    appended: Mutex<BTreeMap<u64, Appended>>,
+    appended: Skippable<BTreeMap<u64, Appended>>,
     /// The operations that are repeated.
-    repeated: Mutex<BTreeSet<u64>>,
+    repeated: Skippable<BTreeSet<u64>>,
     /// What it has sent for the others. Their programs may have been killed before the answer.
     orphans: Mutex<Vec<Found<Change>>>,
 }
@@ -154,9 +154,9 @@ impl Origins {
             client,
             handover: handover.clone(),
             ids: Arc::new(RequestIds::new(handover, &used)),
-            earlier: Mutex::new(earlier),
-            appended: Mutex::new(appended.collect()),
-            repeated: Mutex::default(),
+            earlier: Skippable::new(earlier),
+            appended: Skippable::new(appended.collect()),
+            repeated: Skippable::default(),
             orphans: Mutex::default(),
         }
     }
@@ -219,7 +219,10 @@ impl Origins {
         if !self.handover.is_kept() {
             return None;
         }
-        let earlier = self.earlier.lock().remove(&number);
+        let earlier = self
+            .earlier
+            .lock_unless_idle()
+            .and_then(|mut it| it.remove(&number));
         let sent = earlier.into_iter().flatten().map(|found| Sent {
             what: found.content.what,
             sent_ns: found.content.sent_ns,
@@ -227,9 +230,15 @@ impl Origins {
             _kept: found.kept,
             lease: self.ids.again(found.content.id),
         });
-        let appended = self.appended.lock().remove(&number);
+        let appended = self
+            .appended
+            .lock_unless_idle()
+            .and_then(|mut it| it.remove(&number));
         Some(Arc::new(Origin {
-            is_repeated: self.repeated.lock().remove(&number),
+            is_repeated: self
+                .repeated
+                .lock_unless_idle()
+                .is_some_and(|mut it| it.remove(&number)),
             number,
             client: self.client,
             handover: self.handover.clone(),

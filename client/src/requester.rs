@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc};
 
-use common::sync::Mutex;
+use common::sync::Skippable;
 use futures::FutureExt;
 use tokio::{sync::Notify, task::futures::TaskLocalFuture};
 
@@ -28,7 +28,7 @@ pub struct Requester {
 /// The operations whose programs no longer wait.
 #[derive(Debug, Default)]
 pub struct Departures {
-    left: Mutex<BTreeSet<u64>>,
+    left: Skippable<BTreeSet<u64>>,
     changed: Notify,
 }
 
@@ -44,11 +44,17 @@ impl Departures {
         Departure(self.clone(), number)
     }
 
+    fn has_left(&self, number: u64) -> bool {
+        self.left
+            .lock_unless_idle()
+            .is_some_and(|left| left.contains(&number))
+    }
+
     /// Waits for that.
     pub async fn until_left(&self, number: u64) {
         loop {
             let changed = self.changed.notified();
-            if self.left.lock().contains(&number) {
+            if self.has_left(number) {
                 return;
             }
             changed.await;
@@ -91,7 +97,7 @@ impl Requester {
         let has_left = |it: &Self| {
             it.program
                 .as_ref()
-                .is_some_and(|(all, number)| all.left.lock().contains(number))
+                .is_some_and(|(all, number)| all.has_left(*number))
         };
         REQUESTER.try_with(has_left).unwrap_or_default()
     }

@@ -18,6 +18,7 @@ mod layers;
 mod query;
 mod read;
 mod removal;
+mod scatter;
 mod target_choice;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc, time::Duration};
 use common::{
     env::{Env, Instant},
     shutdown::ShutdownSignal,
-    sync::Mutex,
+    sync::{Mutex, SHARDS, Sharded},
 };
 use discovery::{MgmtdClient, RoutingCache};
 use futures::future::join_all;
@@ -29,8 +29,10 @@ use types::{
 
 use crate::meta::MetaClient;
 
-/// The most threads, and the most inodes, that are told apart between two reports.
+/// The most inodes that one shard tells apart between two reports.
 const COUNTED_MAX: usize = 2048;
+/// The most threads that one shard tells apart between two reports.
+const THREADS_MAX: usize = 4096 / SHARDS;
 /// New threads are looked up at most this often. Those that have ended by then stay unknown.
 const LOOK_UP_PAUSE: Duration = Duration::from_millis(100);
 /// The quotas of so many of the busiest inodes are asked for. As many others are a sample of the
@@ -42,7 +44,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 const UNKNOWN: &str = "(unknown)";
 
 /// Who asks for something.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Asker {
     /// The id of the user.
     pub user: u32,
@@ -63,13 +65,14 @@ impl Asker {
 /// The process of a thread, and its control group.
 type Program = [Source; 2];
 
-/// The load that each program of this client has caused. Clones share the counts.
+/// The load that each program of this client has caused, sharded by the thread that has asked.
+/// Clones share the counts.
 #[derive(Clone, Debug, Default)]
-pub struct Usage(Arc<(Mutex<Counts>, Notify)>);
+pub struct Usage(Arc<(Sharded<Mutex<Counts>>, Notify)>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    by_asker: BTreeMap<Asker, Load>,
+    by_asker: FxHashMap<Asker, Load>,
     /// What does not fit counts for inode 0.
     by_inode: FxHashMap<InodeId, Load>,
     /// `None` until the thread was looked up.
@@ -80,7 +83,7 @@ impl Usage {
     /// Counts operations on an inode.
     pub fn count(&self, mut asker: Asker, inode: InodeId, load: Load) {
         let (counts, news) = &*self.0;
-        let counts = &mut *counts.lock();
+        let counts = &mut *counts.of(asker.thread.into()).lock();
         let is_full = counts.by_inode.len() >= COUNTED_MAX && !counts.by_inode.contains_key(&inode);
         counts
             .by_inode
@@ -90,14 +93,16 @@ impl Usage {
         if let Some(sum) = counts.by_asker.get_mut(&asker) {
             return sum.add(load);
         }
-        if counts.by_asker.len() >= COUNTED_MAX {
+        if counts.by_asker.len() >= THREADS_MAX {
             asker.thread = 0;
         }
         counts.by_asker.entry(asker).or_default().add(load);
-        counts.programs.entry(asker.thread).or_insert_with(|| {
-            news.notify_one();
-            None
-        });
+        if asker.thread != 0 {
+            counts.programs.entry(asker.thread).or_insert_with(|| {
+                news.notify_one();
+                None
+            });
+        }
     }
 
     /// Looks up new threads soon, because they may end before the next report.
@@ -106,18 +111,18 @@ impl Usage {
         let looking = async {
             loop {
                 news.notified().await;
-                let new: Vec<u32> = counts
-                    .lock()
-                    .programs
-                    .iter()
-                    .filter(|it| it.1.is_none())
-                    .map(|it| *it.0)
-                    .collect();
+                let mut new = Vec::new();
+                for shard in counts.all() {
+                    let programs = &shard.lock().programs;
+                    new.extend(programs.iter().filter(|it| it.1.is_none()).map(|it| *it.0));
+                }
                 let found = env.blocking(move || {
-                    Vec::from_iter(new.into_iter().map(|it| (it, Some(program_of(it)))))
+                    Vec::from_iter(new.into_iter().map(|it| (it, program_of(it))))
                 });
-                let found = found.await;
-                counts.lock().programs.extend(found);
+                for (thread, program) in found.await {
+                    let mut shard = counts.of(thread.into()).lock();
+                    shard.programs.insert(thread, Some(program));
+                }
                 env.sleep(LOOK_UP_PAUSE).await;
             }
         };
@@ -130,14 +135,22 @@ impl Usage {
     /// Returns the sum since the last call, its largest sources except quotas, and its parts by
     /// inode.
     fn take(&self) -> (Load, Vec<(Source, Load)>, BTreeMap<InodeId, Load>) {
-        let counts = std::mem::take(&mut *self.0.0.lock());
+        let (mut by_asker, mut by_inode) = (Vec::new(), BTreeMap::<_, Load>::new());
+        let mut programs = BTreeMap::new();
+        for shard in self.0.0.all() {
+            let counts = std::mem::take(&mut *shard.lock());
+            by_asker.extend(counts.by_asker);
+            programs.extend(counts.programs);
+            let add = |(inode, load)| by_inode.entry(inode).or_default().add(load);
+            counts.by_inode.into_iter().for_each(add);
+        }
+        by_asker.sort_unstable_by_key(|(asker, _)| *asker);
         let (mut total, mut sources) = (Load::default(), Vec::new());
-        counts.by_asker.values().for_each(|load| total.add(*load));
+        by_asker.iter().for_each(|(_, load)| total.add(*load));
         let unknown = program_of(0);
         for kind in 0..3 {
-            let loads = counts.by_asker.iter().map(|(asker, load)| {
-                let program = counts
-                    .programs
+            let loads = by_asker.iter().map(|(asker, load)| {
+                let program = programs
                     .get(&asker.thread)
                     .and_then(Option::as_ref)
                     .unwrap_or(&unknown);
@@ -151,7 +164,7 @@ impl Usage {
             });
             sources.extend(largest(loads, SOURCES_MAX));
         }
-        (total, sources, counts.by_inode.into_iter().collect())
+        (total, sources, by_inode)
     }
 }
 
@@ -327,7 +340,8 @@ mod tests {
     #[test]
     fn the_tables_are_bounded_and_lose_no_load() {
         let usage = Usage::default();
-        for number in 1..=3 * COUNTED_MAX as u32 {
+        let count = 2 * (COUNTED_MAX * SHARDS) as u32;
+        for number in 1..=count {
             usage.count(
                 Asker {
                     user: 7,
@@ -337,10 +351,12 @@ mod tests {
                 Load::read(8),
             );
         }
+        let askers = |shard: &Mutex<Counts>| shard.lock().by_asker.len();
+        assert_eq!(usage.0.0.all().map(askers).max(), Some(THREADS_MAX + 1));
         let (total, sources, by_inode) = usage.take();
         assert_eq!(
             (total.read_bytes, by_inode.len()),
-            (24 * COUNTED_MAX as u64, COUNTED_MAX + 1)
+            (8 * u64::from(count), COUNTED_MAX * SHARDS + 1)
         );
         assert!(sources.contains(&(Source::User(7), total)));
         let sampled = sample(by_inode);

@@ -3,7 +3,8 @@
 //!
 //! The thread that has read a request also runs the first part of its operation, until this waits.
 //! So an operation that needs no server is answered by this thread, and others send their first
-//! request from it, without waking another thread. The rest runs in the runtime.
+//! request from it, without waking another thread. The rest runs in the runtime, or on an I/O
+//! thread if it is a small read.
 //!
 //! These threads wait only when there is no memory for data that programs write, because all other
 //! requests may wait for one that was not read yet.
@@ -26,7 +27,10 @@ use std::{
 };
 
 use client::{Departures, Origin, Requester, Since};
-use common::{env::Env, trace};
+use common::{
+    env::{Env, is_io_thread, pin_with},
+    trace,
+};
 use discovery::OPERATION_LIMIT;
 use files::{BegunOperation, HandleId, Needs, Tenant, WriteOptions};
 use fuse_session::{Effect, Entry, Header, Message, Operation, Reply, Request};
@@ -135,7 +139,7 @@ impl Watched {
     async fn run(self, work: BoxFuture<'static, ()>) {
         let (env, operation, started) = (&self.env, self.request.operation, self.request.started);
         let measured = pin!(async {
-            let limited = self.begun.run_for(self.origin, work);
+            let limited = pin!(self.begun.run_for(self.origin, work));
             self.requester.run(limited).await;
             let now = env.now();
             trace::ends_at(now);
@@ -325,7 +329,8 @@ impl Adapter {
         F: Future<Output = ()> + Send + 'static,
     {
         // Boxed at once, because each move of a large future copies it.
-        let work = Box::pin(work(self.core.clone()));
+        let core = self.core.clone();
+        let work = pin_with(|| work(core));
         let limit = match header.effect {
             // Commands keep their limits.
             Effect::Nothing => self.time_limit(header.thread == 0 || operation == "ioctl"),
@@ -385,13 +390,12 @@ impl Adapter {
                 origin,
                 requester: self.requester(header),
             };
-            let task = watched.run(work);
-            let _context = self.runtime.enter();
+            let _context = (!is_io_thread()).then(|| self.runtime.enter());
             match operation {
                 // Its first part computes checksums, and this thread should soon read the next
                 // request.
-                "write" => drop(env.spawn(operation, task)),
-                _ => env.start_here(operation, task),
+                "write" => drop(env.spawn(operation, watched.run(work))),
+                _ => env.start_here(operation, || watched.run(work)),
             }
         }
     }
@@ -425,7 +429,13 @@ impl Adapter {
 
     /// Runs an operation that never waits. It counts only if it has a result.
     fn at_once<T>(&self, operation: &'static str, work: impl FnOnce() -> Option<T>) -> Option<T> {
-        let (_context, env) = (self.runtime.enter(), self.core.env());
+        let _context = self.runtime.enter();
+        self.measured(operation, work)
+    }
+
+    /// Like `at_once`, for a caller that has entered the runtime.
+    fn measured<T>(&self, operation: &'static str, work: impl FnOnce() -> Option<T>) -> Option<T> {
+        let env = self.core.env();
         let started = env.now();
         let result = work()?;
         metrics::request(operation, env.now().saturating_duration_since(started));

@@ -21,7 +21,10 @@ mod writers;
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use client::{Client, Reply, Since};
-use common::{env::Env, shutdown::ShutdownSignal};
+use common::{
+    env::{Env, IoThreads},
+    shutdown::ShutdownSignal,
+};
 use files::{Cache, FileSystem, Freshness, HandleId, ListContent, Listing, OnConflict, ReadParts};
 use handover::Word as _;
 use ring_server::{LeftRings, RingServer, Users};
@@ -54,8 +57,8 @@ use crate::{
     top::Top,
 };
 
-/// The default for large hosts. Each thread has a connection to each storage node.
-const RING_THREADS_MAX: usize = 8;
+/// The default for a host of size 1. Each thread has a connection to each storage node.
+const IO_THREADS: usize = 8;
 
 /// File capabilities (capabilities(7)).
 const CAPABILITY: &[u8] = b"security.capability";
@@ -74,6 +77,8 @@ pub(crate) struct Core {
     pub(crate) cache: Arc<KernelCache>,
     /// `None` if its socket cannot be made.
     pub(crate) rings: Option<RingServer>,
+    /// For small reads, also those of rings.
+    pub(crate) io_threads: IoThreads,
     pub(crate) top: Top,
     pub(crate) checker: Checker,
     /// The attributes of the top directory.
@@ -115,17 +120,19 @@ impl Core {
         } else {
             Users::Owner
         };
+        let io_threads = IoThreads::new(options.ring_threads, IO_THREADS * common::host::size());
         let rings = RingServer::start(
             &files,
             point,
             users,
             common::env::Polling::new(files.env(), options.poll_us),
-            common::env::IoThreads::new(options.ring_threads, RING_THREADS_MAX),
+            io_threads.clone(),
         );
         Self {
             rings: rings
                 .inspect_err(|error| tracing::warn!(%error, "programs cannot use rings"))
                 .ok(),
+            io_threads,
             files,
             cache,
             top,
@@ -309,12 +316,36 @@ impl Core {
             .files
             .open(identity, inode, flags::access(flags))
             .await?;
-        if let Err(status) = access::check_flags(&opened.inode, flags) {
-            self.files.close(opened.handle);
-            return Err(status);
-        }
+        self.check_flags(&opened, flags)?;
         let answer = self.opened(opened.handle, &opened.inode, flags).await;
         Ok((opened.handle, answer))
+    }
+
+    /// Does the same as `open`, if that needs no wait. Otherwise it returns `None`.
+    pub(crate) fn try_open(
+        &self,
+        identity: &Identity,
+        inode: InodeId,
+        flags: i32,
+        origin: Option<Arc<client::Origin>>,
+    ) -> Option<Result<(HandleId, u32), Status>> {
+        if flags::access(flags) != files::Access::Read {
+            return None;
+        }
+        // It needs a lease on the file, so the kernel has no old attributes.
+        let opened = self.files.try_open(identity, inode, origin)?;
+        Some(opened.and_then(|opened| {
+            self.check_flags(&opened, flags)?;
+            let answer = self
+                .cache
+                .opened_current(opened.handle, &opened.inode, flags);
+            Ok((opened.handle, self.keep_flags(opened.handle, flags, answer)))
+        }))
+    }
+
+    /// Closes a file again if its own flags forbid those of open(2).
+    fn check_flags(&self, opened: &files::Opened, flags: i32) -> Result<(), Status> {
+        access::check_flags(&opened.inode, flags).inspect_err(|_| self.files.close(opened.handle))
     }
 
     /// Returns `FOPEN_*` flags for a file that was opened with the flags of open(2).

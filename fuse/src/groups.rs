@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use common::{
     env::{Env, Instant},
-    sync::Mutex,
+    sync::{Mutex, SHARDS, Sharded},
 };
 use rustix::{process::Pid, thread::capabilities};
 use types::{
@@ -23,11 +23,11 @@ use crate::kernel::threads;
 /// How long groups are cached. A process that changes its groups keeps the old ones for this long.
 const VALIDITY: Duration = Duration::from_secs(1);
 /// Processes in the cache. When it is full it is cleared, which costs one read for each process.
-const PROCESSES_MAX: usize = 1024;
+const PROCESSES_MAX: usize = 4096;
 
 /// The supplementary groups of the processes that have made requests lately.
 #[derive(Debug, Default)]
-pub(crate) struct GroupCache(Mutex<BTreeMap<Process, (Instant, Groups)>>);
+pub(crate) struct GroupCache(Sharded<Mutex<BTreeMap<Process, (Instant, Groups)>>>);
 
 /// The process that a cache entry is for. After a change of its user it has another entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,16 +52,16 @@ impl GroupCache {
     }
 
     fn of(&self, env: &Env, process: Process) -> Groups {
-        let now = env.now();
-        if let Some((read, groups)) = self.0.lock().get(&process)
+        let (now, shard) = (env.now(), self.0.of(process.pid.into()));
+        if let Some((read, groups)) = shard.lock().get(&process)
             && now.saturating_duration_since(*read) < VALIDITY
         {
             return groups.clone();
         }
         let status = threads::status(process.pid);
         let groups = parse(&status, process).map_or(Groups::CheckedByKernel, Groups::Known);
-        let mut cached = self.0.lock();
-        if cached.len() >= PROCESSES_MAX {
+        let mut cached = shard.lock();
+        if cached.len() >= PROCESSES_MAX / SHARDS {
             cached.clear();
         }
         cached.insert(process, (now, groups.clone()));
@@ -143,10 +143,11 @@ mod tests {
         assert_eq!(cache.identity(&env, 0, 0, 1).groups, Groups::default());
         let elsewhere = cache.identity(&env, 5, 5, 0);
         assert_eq!(elsewhere.groups, Groups::CheckedByKernel);
-        assert!(cache.0.lock().is_empty());
+        let count = || cache.0.all().map(|it| it.lock().len()).sum::<usize>();
+        assert_eq!(count(), 0);
         let gone = cache.identity(&env, 5, 6, u32::MAX);
         assert_eq!((gone.uid, gone.gid), (5, 6));
         assert_eq!(gone.groups, Groups::CheckedByKernel);
-        assert_eq!(cache.0.lock().len(), 1);
+        assert_eq!(count(), 1);
     }
 }

@@ -489,7 +489,7 @@ pub(crate) fn release_point(point: &Path, device: Option<&str>) -> Result<(), Mo
 /// The number of threads that read requests.
 fn threads(options: &MountOptions) -> usize {
     match options.threads {
-        0 => std::thread::available_parallelism().map_or(2, |count| count.get().clamp(2, 8)),
+        0 => common::host::processors().clamp(2, 4 * common::host::size().max(2)),
         threads => threads.min(THREADS_MAX),
     }
 }

@@ -44,7 +44,7 @@ pub struct MountOptions {
     /// For how many microseconds rings look for work before they sleep; -1 chooses by the number of
     /// processors.
     pub poll_us: i32,
-    /// The most threads for rings that read; 0 chooses by the number of processors.
+    /// The number of I/O threads; 0 chooses by the number of processors.
     pub ring_threads: u32,
     /// After this time, an operation fails with EIO. `None`: it waits through any outage.
     pub soft: Option<Duration>,
@@ -220,7 +220,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "memory",
         Some("a size of 128M or more"),
-        "memory for all buffers and caches (half of the cgroup's limit; more than 3G is not used)",
+        "memory for all buffers and caches (half of the cgroup's limit; at most 3G for each 16 processors is used)",
     ),
     (
         "overmount",
@@ -245,7 +245,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "requests",
         Some("a number above 0"),
-        "requests of one user under way (512)",
+        "requests of one user under way, besides small reads (512)",
     ),
     (
         "readahead",
@@ -265,7 +265,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "ring_threads",
         Some("a number"),
-        "threads for rings that read, up to 64 (one for each processor, up to 8)",
+        "threads for small reads and for rings that read, up to 64 (one for each processor, up to 8; more on large hosts)",
     ),
     ("defaults", None, "accepted"),
 ];

@@ -17,8 +17,8 @@ use types::{
     lease::Unit,
     limit::LimitKind,
     rpc::meta::{
-        DeferredChange, FileStep, LogEntry, NewFile, Open, OpenRequest, RefusedData,
-        RefusedDataRequest, RenameMode, ReservedIds, SymlinkRequest,
+        DeferredChange, FileStep, Link, LinkRequest, LogEntry, NewFile, Open, OpenRequest,
+        RefusedData, RefusedDataRequest, RenameMode, ReservedIds, SymlinkRequest, UnitQuotas,
     },
     status::StatusCode,
 };
@@ -195,9 +195,44 @@ async fn a_grant_names_the_quotas_of_its_directory_with_a_thousandth_of_what_is_
     let inner = world.mkdir(top, "inner").await;
     let (mut mount, unit) = (Mount::new(&world, 1).await, Unit::Directory(inner));
     let reply = mount.commit(vec![LogEntry::Acquire(unit, inner)]).await;
-    assert_eq!(reply.acquired, [(unit, vec![top])]);
+    let quotas = UnitQuotas {
+        tops: vec![top],
+        members: [].into(),
+    };
+    assert_eq!(reply.acquired, [(unit, quotas)]);
     let credits = Vec::from_iter(reply.credits.iter().map(|it| (it.0, it.1.bytes)));
     assert_eq!(credits, [(top, MIB)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_grant_of_a_group_names_the_files_that_lie_only_in_one_set_of_quotas() {
+    let (world, outside) = one_server().await;
+    let top = world.limited("one", LimitKind::Quota, bytes(MIB)).await;
+    let other = world.limited("other", LimitKind::Quota, bytes(MIB)).await;
+    let mut files = Vec::new();
+    for (index, parent) in [top, top, top, other, outside].into_iter().enumerate() {
+        files.push(world.file(parent, &index.to_string()).await.id);
+    }
+    for (inode, parent) in [(files[1], top), (files[2], outside)] {
+        let link = LinkRequest {
+            inode,
+            session: None,
+            parent,
+            name: b"link".to_vec(),
+        };
+        world.run::<Link>(link).await.unwrap();
+    }
+    for index in 0..100 {
+        files.push(world.file(top, &format!("more-{index}")).await.id);
+    }
+    let (mut mount, unit) = (Mount::new(&world, 1).await, Unit::of_file(files[0]));
+    assert!(files.iter().all(|it| Unit::of_file(*it) == unit));
+    let reply = mount.commit(vec![LogEntry::Acquire(unit, files[0])]).await;
+    let (_, quotas) = &reply.acquired[0];
+    assert_eq!(quotas.tops, [top]);
+    let named = Vec::from_iter(files.iter().map(|it| quotas.members.contains(it)));
+    assert_eq!(named[..5], [true, true, false, false, false]);
+    assert_eq!(named[5..], [true; 100]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod deletion;
 pub(crate) mod disk_watch;
+pub(crate) mod floods;
 pub(crate) mod follow_maps;
 pub(crate) mod forget;
 pub(crate) mod heartbeat;

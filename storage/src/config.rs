@@ -75,7 +75,7 @@ pub struct StorageConfig {
     /// Microseconds for which a thread looks for work after a read before it sleeps; -1: 50 on
     /// hosts with 16 or more processors, else 0.
     pub poll_us: i32,
-    /// Threads for the small reads of rings, up to 64; 0: one for each processor.
+    /// Threads for the small reads of mounts, up to 64; 0: one for each processor.
     pub read_threads: u32,
     /// What is logged, for example "info" or "storage=debug,info".
     pub log: String,
@@ -156,7 +156,7 @@ impl StorageConfig {
     /// The settings of each disk's engine.
     pub(crate) fn engine(&self) -> EngineConfig {
         let memory = match self.memory_bytes {
-            0 => common::config::memory::memory_bytes(),
+            0 => common::host::memory_bytes(),
             bytes => bytes,
         };
         let share =

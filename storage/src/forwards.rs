@@ -1,11 +1,11 @@
 //! Sends changes to successors. Small ones that go to one node at the same time share a request,
 //! and each has a result of its own (protocol BA7).
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use common::{
     buf::{BUF_ALIGN, SharedBuf},
-    env::{Env, Instant},
+    env::{Env, Instant, pin_with},
     sync::Mutex,
     trace::{self, Subject, TraceId},
 };
@@ -89,7 +89,7 @@ impl Forwards {
     pub(crate) async fn forward(self: &Arc<Self>, node: NodeId, outgoing: Outgoing) -> Answer {
         // The chunks of the namespace have other connections than a batch.
         if outgoing.bytes() > SMALL_MAX || stored_namespace::owns(outgoing.request.chunk.inode) {
-            return Box::pin(self.send_alone(&outgoing)).await;
+            return pin_with(|| self.send_alone(&outgoing)).await;
         }
         let (done, answer) = oneshot::channel();
         let _step = trace::step(
@@ -174,9 +174,10 @@ impl Sender for Forwards {
         let (all, senders): (Vec<_>, Vec<_>) =
             entries.into_iter().map(|it| (it.outgoing, it.done)).unzip();
         let waiting = Waiting::new(senders.into_iter());
+        let sent = pin!(self.send_all(&all, &waiting));
         tokio::select! {
             biased;
-            () = self.send_all(&all, &waiting) => {}
+            () = sent => {}
             () = waiting.given_up() => {}
         }
     }

@@ -63,21 +63,28 @@ const RESYNC_PASSED_OVER_CHUNKS: &str = "penstock_storage_resync_passed_over_chu
 // time.
 static READS_OK: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!(READS, "result" => label(None)));
+static UPDATES_OK: LazyLock<Counter> =
+    LazyLock::new(|| metrics::counter!(UPDATES, "result" => label(None)));
 static BYTES_READ: LazyLock<Counter> = LazyLock::new(|| metrics::counter!(READ_BYTES));
 
 /// A client's update ended at the head.
 pub(crate) fn updated(code: Option<StatusCode>) {
-    metrics::counter!(UPDATES, "result" => label(code)).increment(1);
+    match code {
+        None => UPDATES_OK.increment(1),
+        Some(_) => metrics::counter!(UPDATES, "result" => label(code)).increment(1),
+    }
 }
 
-/// A range was read, or not.
-pub(crate) fn read(code: Option<StatusCode>, bytes: u64) {
-    match code {
-        None => READS_OK.increment(1),
-        Some(_) => {
-            metrics::counter!(READS, "result" => label(code)).increment(1);
+/// Ranges were read, or not. Each result has the number of bytes.
+pub(crate) fn read(results: impl Iterator<Item = Result<u32, StatusCode>>) {
+    let (mut count, mut bytes) = (0, 0);
+    for result in results {
+        match result {
+            Ok(length) => (count, bytes) = (count + 1, bytes + u64::from(length)),
+            Err(code) => metrics::counter!(READS, "result" => label(Some(code))).increment(1),
         }
     }
+    READS_OK.increment(count);
     BYTES_READ.increment(bytes);
 }
 

@@ -299,6 +299,11 @@ impl Node {
         if view.chain.version >= wanted {
             return view;
         }
+        Box::pin(self.wait_for_version(target, wanted, deadline)).await;
+        target.view()
+    }
+
+    async fn wait_for_version(&self, target: &Target, wanted: ChainVersion, deadline: Instant) {
         let until = deadline.min(self.env.now() + CATCH_UP_LIMIT);
         let mut views = target.subscribe();
         let arrived = async {
@@ -320,7 +325,6 @@ impl Node {
             () = arrived => {}
             () = asked => {}
         }
-        target.view()
     }
 
     /// Sends a heartbeat at once, because the manager should know of a change.

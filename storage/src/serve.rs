@@ -9,6 +9,7 @@ pub(crate) mod horizon;
 pub(crate) mod neighbours;
 pub(crate) mod parts;
 pub(crate) mod removal;
+mod scatter;
 pub(crate) mod seal;
 pub(crate) mod serve_forwarded;
 pub(crate) mod serve_read;

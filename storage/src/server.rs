@@ -58,13 +58,7 @@ pub enum ServeError {
     Start(#[from] StartError),
 }
 
-async fn prepare_rdma(
-    env: &Env,
-    rdma: &net::Rdma,
-    config: &mut StorageConfig,
-    buffers: &BufPool,
-    shutdown: &Shutdown,
-) {
+async fn prepare_rdma(env: &Env, rdma: &net::Rdma, config: &mut StorageConfig, buffers: &BufPool) {
     rdma.set_class(net::RdmaClass {
         traffic_class: config.rdma_traffic_class,
         service_level: config.rdma_service_level,
@@ -76,7 +70,6 @@ async fn prepare_rdma(
         buffers.keep_bursts(
             usize::try_from(config.buffer_bytes.saturating_mul(16)).unwrap_or(usize::MAX),
         );
-        buffers.free_old_until(env, shutdown.signal());
     }
 }
 
@@ -134,7 +127,7 @@ impl Role for StorageConfig {
             let buffers = BufPool::new(usize::try_from(self.buffer_bytes).unwrap_or(usize::MAX));
             let net = NetConfig {
                 server_payload_bytes_max: u32::try_from(SERVER_BYTES).unwrap_or(u32::MAX),
-                ..NetConfig::default()
+                ..NetConfig::for_this_host()
             };
             let protection = KeyStore::new(&self.key, &self.data).protection(Afterwards::Plain)?;
             let mut transports = Transports::for_servers().protected(Some(protection));
@@ -142,7 +135,7 @@ impl Role for StorageConfig {
             let mut config = self;
             let rdma = transports.rdma.clone();
             if let Some(rdma) = &rdma {
-                prepare_rdma(&env, rdma, &mut config, &buffers, &shutdown).await;
+                prepare_rdma(&env, rdma, &mut config, &buffers).await;
             }
             let endpoint = Endpoint::new(&env, transports, buffers.clone(), net);
             let dir = config.data.clone();
@@ -313,6 +306,11 @@ impl Diskless {
         let present = watch::Sender::new(config.clone());
         let disks = DiskWatch::new(node, present.subscribe(), starting.workers());
         starting.spawn("disk-watch", disks.run(starting.shutdown().signal()));
+        let end = starting.shutdown().signal();
+        starting.spawn(
+            "floods",
+            crate::background::floods::report(node.clone(), self.mgmtd.clone(), end),
+        );
 
         let reports = Reports::new(node.id, NodeKind::Storage, self.mgmtd.clone());
         let meter = Meter::new(node.clone(), self.prober.clone(), present.subscribe());

@@ -161,7 +161,7 @@ async fn update_chunks(
                 .ok_or(refusal)?;
             (item.update, item.payload) = (Update::Truncate { length: 0 }, None);
         }
-        let payload = pull(incoming, item.payload).await?;
+        let payload = pull(incoming, item.payload)?;
         let sharer = if is_log(layer) {
             Sharer::Urgent
         } else {
@@ -179,7 +179,7 @@ async fn update_chunks(
         Ok(done)
     };
     let updates = request.updates.into_iter();
-    let updates = updates.map(|item| part("storage.update", update(item)));
+    let updates = updates.map(|item| part("storage.update", || update(item)));
     let tell = |(parts, results)| async move {
         let some = UpdateReply { results, parts };
         parts::note(incoming.tell::<UpdateChunks>(&some, &[]).await);
@@ -195,7 +195,7 @@ async fn forwarded(
 ) -> Result<ForwardReply, Status> {
     let (chain, version) = (request.chain, request.chain_version);
     neighbours::check(node, incoming, chain, version, Sender::Predecessor).await?;
-    let payload = pull(incoming, request.payload).await?;
+    let payload = pull(incoming, request.payload)?;
     serve_forwarded::forward(node, request, payload, incoming.deadline).await
 }
 
@@ -209,7 +209,7 @@ async fn all_forwarded(
     let (node, incoming) = (&*node, &*incoming);
     let changes = requests
         .into_iter()
-        .map(|request| part("storage.forward_all", forwarded(node, request, incoming)));
+        .map(|request| part("storage.forward_all", || forwarded(node, request, incoming)));
     let tell = |(parts, results)| async move {
         parts::note(
             incoming
@@ -237,15 +237,7 @@ fn check_batch(length: usize) -> Result<(), Status> {
 }
 
 /// The payload of an update. The update is refused without it.
-async fn pull(
-    incoming: &Incoming,
-    payload: Option<BulkIndex>,
-) -> Result<Option<SharedBuf>, Status> {
-    match payload {
-        Some(source) => {
-            let payload = incoming.pull(source).await;
-            payload.map(Some).map_err(Status::refused)
-        }
-        None => Ok(None),
-    }
+fn pull(incoming: &Incoming, payload: Option<BulkIndex>) -> Result<Option<SharedBuf>, Status> {
+    let pulled = payload.map(|source| incoming.pull(source));
+    pulled.transpose().map_err(Status::refused)
 }

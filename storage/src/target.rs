@@ -13,6 +13,7 @@ pub(crate) mod unconfirmed;
 
 use std::{
     collections::BTreeSet,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -216,7 +217,7 @@ impl Target {
 
     /// Whether the target has a predecessor in its chain.
     pub(crate) fn is_follower(&self) -> bool {
-        self.view().chain.head() != Some(self.id)
+        self.view.borrow().chain.head() != Some(self.id)
     }
 
     /// Waits for the chunk lock.
@@ -230,16 +231,19 @@ impl Target {
         deadline: Instant,
     ) -> Result<LockedChunk<'_>, Status> {
         let numbers = [self.id.0, chunk.inode.0, chunk.index.into()];
-        let subject = Subject::Numbers(&["target", "inode", "chunk"], numbers);
-        let _step = trace::step("chunk lock", subject);
-        let locked = async {
-            let open = self.open_lock.read().await;
+        let subject = || Subject::Numbers(&["target", "inode", "chunk"], numbers);
+        let locked = pin!(async {
+            let open = match self.open_lock.try_read() {
+                Ok(open) => open,
+                Err(_) => self.open_lock.read().await,
+            };
             *self.digest.lock() = None;
             LockedChunk {
                 _open_lock: open,
                 _lock: self.locks.take(chunk).await,
             }
-        };
+        });
+        let locked = trace::waiting_for("chunk lock", subject, locked);
         env.timeout_at(deadline, locked).await.map_err(|_| {
             let message = format!("chunk {chunk} was busy until the deadline");
             Status::new(StatusCode::DeadlineExceeded, message)

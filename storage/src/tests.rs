@@ -10,6 +10,7 @@ mod hostile;
 mod membership;
 mod reading;
 mod resyncing;
+mod scattering;
 mod scrubbing;
 mod sealing;
 mod storm;

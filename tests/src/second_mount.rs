@@ -3,11 +3,12 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use serde_json::Value;
 
-use crate::{cluster::Cluster, process, run};
+use crate::{binary, cluster::Cluster, process, run};
 
 /// A second mount. Dropping it unmounts it, also if the test has failed, because a remaining mount
 /// would block all later tests.
@@ -31,6 +32,27 @@ impl SecondMount {
         fs::create_dir_all(&dir).expect("a directory can be made");
         let mounted = cluster.mount_at(&dir.display().to_string(), options);
         mounted.expect_ok("mount");
+        Self(dir)
+    }
+
+    /// Mounts with these options, and counts the locks for the metrics at `admin_address`.
+    pub fn counting_locks(cluster: &Cluster, options: &str, admin_address: &str) -> Self {
+        let dir = cluster.local("counting");
+        fs::create_dir_all(&dir).expect("a directory can be made");
+        let mut command = Command::new(binary::path());
+        command
+            .env("PENSTOCK_COUNT_LOCKS", "1")
+            .env(common::env::THREADS_VARIABLE, "16")
+            .arg("mount")
+            .arg(&dir);
+        command.args(["-o", options, "--admin-listen", admin_address]);
+        command
+            .arg("--cluster")
+            .arg(cluster.dir().join("cluster.toml"));
+        command
+            .arg("--log-file")
+            .arg(cluster.dir().join("logs/counting.log"));
+        run::run(&mut command).expect_ok("mount");
         Self(dir)
     }
 

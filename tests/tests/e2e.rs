@@ -40,6 +40,7 @@ mod lost_keys;
 mod lost_managers;
 mod lost_writes;
 mod many_requests;
+mod many_threads;
 mod mounts;
 mod namespace_on_chains;
 mod new_keys;

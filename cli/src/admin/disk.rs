@@ -69,8 +69,8 @@ pub(crate) struct DiskInitArgs {
 #[derive(Debug, Clone, ClapArgs)]
 #[command(after_help = "\
 WARNING: --drop-damaged deletes damaged chunks from this disk. If other replicas serve, the node
-gets them back when it starts. If this disk has the last replica, the chunks are LOST, and files
-read as zeros there or are shorter. Check `penstock admin chain list` first, and make a copy of DIR.
+gets them back when it starts. If this disk has the last replica, the chunks are LOST, and reads
+of them fail or return zeros. Check `penstock admin chain list` first, and make a copy of DIR.
 
 Stop the storage node first. DIR is the directory of one disk, not that of the node. It contains
 `groups`, `log` and `meta`, for example DATA/disk-0 (for `dev up`: DIR/storage-1/data/disk-0).

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use common::{
     env::{Env, Instant},
-    health::{self, Health},
+    http::health::{self, Health},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::Signal;

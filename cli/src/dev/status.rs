@@ -4,7 +4,7 @@ use std::path::Path;
 
 use common::{
     env::Env,
-    health::{self, Health},
+    http::health::{self, Health},
 };
 use handover::mount_table;
 use serde::Serialize;

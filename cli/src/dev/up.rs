@@ -16,7 +16,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context as _, bail};
 use common::{
     env::{Env, Instant},
-    health,
+    http::health,
 };
 use handover::mount_table;
 

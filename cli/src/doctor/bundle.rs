@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use common::{env::Env, health};
+use common::{env::Env, http::health};
 use futures::future::join_all;
 use tokio::process::Command;
 

@@ -245,7 +245,7 @@ fn shared_memory() -> Result<String> {
 }
 
 fn budget() -> Result<String> {
-    let limit = memory::memory_bytes();
+    let limit = common::host::memory_bytes();
     ensure!(
         limit >= 4 * memory::BUDGET_MIN,
         "the limit is {}",
@@ -323,7 +323,7 @@ pub(super) async fn of_cards(env: &Env) -> Vec<Finding> {
     let needed = if has_capability(CapabilitySet::IPC_LOCK) {
         0
     } else {
-        memory::FULL_BUDGET
+        memory::budget_max()
     };
     vec![
         Warning.unless("RDMA", cards, "see docs/operate/rdma.md"),

@@ -20,7 +20,7 @@ mod trees;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use client::{MetaLeases, Reply, Since};
-use common::sync::Mutex;
+use common::sync::{Mutex, SHARDS, Sharded};
 use handover::Handover;
 use rustc_hash::FxHashMap;
 use types::{dentry::Name, id::InodeId, inode::Inode, lease::Fact};
@@ -35,8 +35,8 @@ pub use self::{
     tenant::{Scope, Tenant},
 };
 
-/// An inode that is neither open nor pinned is dropped after so many others were added. About 4 MB,
-/// or more with ACLs.
+/// An inode that is neither open nor pinned is dropped after about so many others were added. They
+/// take 4 MB, or more with ACLs.
 const UNUSED_MAX: usize = 8192;
 
 /// Gives back the memory of a table that has lost most of its entries. Calling this after each
@@ -53,9 +53,9 @@ pub struct Cache {
     leases: MetaLeases,
     /// What names lead to.
     pub names: NameCache,
-    inodes: Mutex<Table>,
+    inodes: Sharded<Mutex<Table>>,
     /// How many changes of each inode are under way here.
-    changes: Mutex<FxHashMap<InodeId, usize>>,
+    changes: Sharded<Mutex<FxHashMap<InodeId, usize>>>,
 }
 
 #[derive(Debug, Default)]
@@ -92,7 +92,7 @@ impl Table {
     fn entry(&mut self, inode: &Inode) -> &mut Entry {
         if !self.entries.contains_key(&inode.id) {
             self.added.push_back(inode.id);
-            if self.added.len() > UNUSED_MAX
+            if self.added.len() > UNUSED_MAX / SHARDS
                 && let Some(oldest) = self.added.pop_front()
             {
                 self.drop_unused(oldest);
@@ -125,8 +125,8 @@ impl Cache {
         Arc::new(Self {
             leases: leases.clone(),
             names: NameCache::new(leases),
-            inodes: Mutex::default(),
-            changes: Mutex::default(),
+            inodes: Sharded::default(),
+            changes: Sharded::default(),
         })
     }
 
@@ -137,7 +137,7 @@ impl Cache {
 
     /// Stores attributes as a metadata server has sent them.
     pub(crate) fn learn(&self, inode: &Inode, since: Since) {
-        match &mut self.inodes.lock().entry(inode).known {
+        match &mut self.inodes.of(inode.id.0).lock().entry(inode).known {
             Known::Closed(attributes) => attributes.learn(inode, since),
             Known::Open(state) => state.apply(|state| state.learn(inode, Some(since))),
         }
@@ -145,7 +145,7 @@ impl Cache {
 
     /// The state of a file that is being opened with these attributes. It stays until `close`.
     pub(crate) fn open(&self, inode: &Inode, handover: &Handover) -> Arc<SharedState> {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.id.0).lock();
         let entry = table.entry(inode);
         let since = entry
             .known
@@ -161,7 +161,7 @@ impl Cache {
 
     /// The last use of a file has ended.
     pub(crate) fn close(&self, inode: InodeId) {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.0).lock();
         if let Some(entry) = table.entries.get_mut(&inode) {
             entry.known = Known::Closed(Box::new(entry.known.with(Attributes::clone)));
         }
@@ -170,12 +170,12 @@ impl Cache {
 
     /// Keeps what is known of an inode until [`unpin`](Self::unpin).
     pub fn pin(&self, inode: &Inode) {
-        self.inodes.lock().entry(inode).is_pinned = true;
+        self.inodes.of(inode.id.0).lock().entry(inode).is_pinned = true;
     }
 
     /// Drops what is known of an inode, unless it is open.
     pub fn unpin(&self, inode: InodeId) {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.0).lock();
         if let Some(entry) = table.entries.get_mut(&inode) {
             entry.is_pinned = false;
         }
@@ -189,7 +189,7 @@ impl Cache {
         inode: InodeId,
         question: impl FnOnce(&Inode, Option<Since>) -> T,
     ) -> Option<T> {
-        let table = self.inodes.lock();
+        let table = self.inodes.of(inode.0).lock();
         let known = &table.entries.get(&inode)?.known;
         Some(known.with(|known| question(&known.inode, known.since)))
     }
@@ -205,7 +205,7 @@ impl Cache {
     /// client that are not reported.
     pub fn valid<T>(&self, inode: InodeId, question: impl FnOnce(&Inode, Since) -> T) -> Option<T> {
         self.last_known(inode, |known, since| {
-            let since = since.filter(|it| !self.leases.left(&Fact::Inode(inode), *it).is_zero())?;
+            let since = since.filter(|it| self.leases.is_valid(&Fact::Inode(inode), *it))?;
             Some(question(known, since))
         })?
     }
@@ -217,7 +217,7 @@ impl Cache {
     }
 
     fn is_changing(&self, inode: InodeId) -> bool {
-        self.changes.lock().contains_key(&inode)
+        self.changes.of(inode.0).lock().contains_key(&inode)
     }
 
     /// Notes all names of a directory.
@@ -260,7 +260,7 @@ impl Cache {
 
     /// Notes that a request is about to be sent that changes an inode.
     pub(crate) fn change(self: &Arc<Self>, inode: InodeId) -> Change {
-        *self.changes.lock().entry(inode).or_default() += 1;
+        *self.changes.of(inode.0).lock().entry(inode).or_default() += 1;
         Change {
             cache: self.clone(),
             inode,
@@ -319,7 +319,7 @@ impl Drop for Change {
         if !self.is_done {
             self.cache.invalidate(self.inode);
         }
-        let mut changes = self.cache.changes.lock();
+        let mut changes = self.cache.changes.of(self.inode.0).lock();
         let count = changes.remove(&self.inode).unwrap_or_default();
         changes.extend((count > 1).then(|| (self.inode, count - 1)));
     }
@@ -379,9 +379,16 @@ mod tests {
         for id in 2..2 * UNUSED_MAX as u64 {
             cache.learn(&numbered(id), cache.leases.asks());
         }
-        assert_eq!(cache.inodes.lock().entries.len(), UNUSED_MAX + 2);
+        let count = || {
+            cache
+                .inodes
+                .all()
+                .map(|it| it.lock().entries.len())
+                .sum::<usize>()
+        };
+        assert_eq!(count(), UNUSED_MAX + 2);
         cache.unpin(InodeId(0));
         cache.close(InodeId(1));
-        assert_eq!(cache.inodes.lock().entries.len(), UNUSED_MAX);
+        assert_eq!(count(), UNUSED_MAX);
     }
 }

@@ -35,7 +35,7 @@ use crate::{
     reports::Reports,
     tables::{
         handles::{FileHandle, HandleId},
-        open_file::{HeldSession, OpenFile},
+        open_file::OpenFile,
     },
     write::Writes,
 };
@@ -157,17 +157,16 @@ impl Closes {
         file.check_kept()
     }
 
-    /// Releases a handle in the background.
+    /// Releases a handle. What needs a server is done in the background.
     pub(crate) fn release_later(self: &Arc<Self>, handle: Arc<FileHandle>) {
-        if handle.can_write
-            && !handle.completion.is_unfinished.load(Ordering::Relaxed)
-            && self.deferring.release(&handle)
-        {
-            let inode = handle.file.inode;
-            for session in self.ctx.files.release(inode) {
-                self.end_kept_later(&handle.identity, inode, session);
-            }
-            return;
+        let has_session = if handle.can_write {
+            handle.completion.is_unfinished.load(Ordering::Relaxed)
+                || !self.deferring.release(&handle)
+        } else {
+            handle.runs.is_some()
+        };
+        if !has_session {
+            return self.release_file(&handle);
         }
         let this = self.clone();
         self.ctx.start_release(handle.file.inode, async move {
@@ -204,12 +203,16 @@ impl Closes {
         if let Some(session) = handle.runs {
             self.end_session(identity, file.inode, session, None).await;
         }
-        for HeldSession { id, kept } in self.ctx.files.release(file.inode) {
-            self.end_session(identity, file.inode, id, None).await;
-            drop(kept);
+        self.release_file(handle);
+    }
+
+    /// Ends the use of its file by a handle that has no session any more.
+    fn release_file(self: &Arc<Self>, FileHandle { file, identity, .. }: &FileHandle) {
+        for session in self.ctx.files.release(file.inode) {
             if file.has_offered_hold.load(Ordering::Relaxed) {
-                self.end_again_later(identity, file.inode, id);
+                self.end_again_later(identity, file.inode, session.id);
             }
+            self.end_kept_later(identity, file.inode, session);
         }
         self.release_unused_locks(file.inode);
     }

@@ -160,6 +160,13 @@ impl Delegations {
         }
     }
 
+    /// Notes that an ordinary request has linked or renamed an inode (protocol DG4).
+    pub(crate) fn forget_quotas(&self, inode: InodeId) {
+        if self.is_enabled() {
+            self.lock().forget_quotas(inode, self.env.now());
+        }
+    }
+
     /// Holds the create of a file back no longer, because a request is about to wait for it.
     pub(crate) fn let_go(&self, file: InodeId) {
         if !self.is_idle() {

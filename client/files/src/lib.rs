@@ -116,6 +116,7 @@ pub use self::{
         budget::{Budget, Portion, Route},
         handles::{Access, HandleId},
         read_ahead::ReadParts,
+        thread_budgets::ThreadBudgets,
         under_way::WorkGuard,
         user_limits::{BegunOperation, Needs, Permit, UserPermits},
         write_rings::{Barrier, WriteRings},

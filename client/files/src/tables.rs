@@ -10,6 +10,7 @@ pub(crate) mod handles;
 pub(crate) mod open_file;
 pub(crate) mod read_ahead;
 pub(crate) mod recent;
+pub(crate) mod thread_budgets;
 pub(crate) mod under_way;
 pub(crate) mod user_limits;
 pub(crate) mod write_buffer;

@@ -13,6 +13,7 @@
 pub(crate) mod append;
 pub(crate) mod append_border;
 pub(crate) mod begin;
+pub(crate) mod direct;
 pub(crate) mod free_space;
 pub(crate) mod old_data;
 pub(crate) mod outages;
@@ -33,7 +34,7 @@ use std::{
 use client::{Origin, Requester, check_end};
 use common::{
     buf::RegisteredBuf,
-    config::memory::scaled,
+    config::memory::{enlarged, scaled},
     sync::Mutex,
     trace::{self, Subject},
 };
@@ -97,7 +98,7 @@ impl WriteBehind {
     /// away cannot use up the buffer, however many they are.
     fn admits(&self, memory: usize, bytes: usize) -> bool {
         let left = scaled(TOTAL_BYTES_MAX).saturating_sub(self.memory.load(Ordering::Relaxed));
-        memory + bytes <= FILE_BYTES_MAX.min(left)
+        memory + bytes <= enlarged(FILE_BYTES_MAX).min(left)
     }
 
     /// The memory of one file has changed.

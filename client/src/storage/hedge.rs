@@ -45,8 +45,8 @@ struct HedgeCredit {
 /// The durations of the last reads.
 #[derive(Clone, Debug, Default)]
 struct Recent {
-    /// A ring buffer. Once it is full, its oldest entry is at `next`.
-    took: Vec<Duration>,
+    /// A ring buffer of microseconds. Once it is full, its oldest entry is at `next`.
+    took: Vec<u32>,
     next: usize,
     unseen: usize,
     p95: Option<Duration>,
@@ -54,6 +54,7 @@ struct Recent {
 
 impl Recent {
     fn add(&mut self, took: Duration) {
+        let took = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         if self.took.len() < RECENT {
             self.took.push(took);
         } else {
@@ -63,12 +64,12 @@ impl Recent {
         self.unseen += 1;
         if self.unseen >= RENEW_EVERY && self.took.len() >= RECENT_MIN {
             self.unseen = 0;
-            let mut space = [Duration::ZERO; RECENT];
+            let mut space = [0; RECENT];
             let sorted = &mut space[..self.took.len()];
             sorted.copy_from_slice(&self.took);
             let place = sorted.len() * 95 / 100;
             let (_, p95, _) = sorted.select_nth_unstable(place);
-            self.p95 = Some(*p95);
+            self.p95 = Some(Duration::from_micros((*p95).into()));
         }
     }
 }

@@ -15,14 +15,17 @@
 //! both ends and the network then handle one message instead of two. The number of reads under way
 //! may differ only by a limited amount because of this.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, hash::Hash, mem, ops::Deref, sync::Arc, time::Duration};
 
 use common::{env::Instant, sync::Mutex};
+use indexmap::IndexMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use smallvec::SmallVec;
 use types::{
     chain::Chain,
     id::{DiskIndex, NodeId, TargetId},
     routing::RoutingInfo,
+    version::RoutingVersion,
 };
 
 /// How long a silent node is avoided: about as long as the manager takes to declare it failed.
@@ -75,11 +78,57 @@ struct NodeLoads {
 
 #[derive(Debug, Default)]
 struct UserLoads {
-    nodes: BTreeMap<NodeId, Load>,
-    disks: BTreeMap<(NodeId, DiskIndex), Disk>,
+    nodes: IndexMap<NodeId, Load, FxBuildHasher>,
+    disks: IndexMap<(NodeId, DiskIndex), Disk, FxBuildHasher>,
+    /// The targets of the map with this version that were candidates. A read looks at each replica,
+    /// and searching the map for them would take longer than the rest of the choice.
+    locations: (RoutingVersion, FxHashMap<TargetId, Location>),
+}
+
+/// The indices of the node and the disk of a target in `UserLoads`. They never change.
+#[derive(Clone, Copy, Debug)]
+struct Location {
+    node: usize,
+    disk: usize,
+}
+
+impl UserLoads {
+    /// `None` if the map does not have the target.
+    fn location(&mut self, map: &RoutingInfo, target: TargetId) -> Option<Location> {
+        let (version, locations) = &mut self.locations;
+        if mem::replace(version, map.version) != map.version {
+            locations.clear();
+        }
+        if let Some(location) = locations.get(&target) {
+            return Some(*location);
+        }
+        let entry = map.targets.get(&target)?;
+        let location = Location {
+            node: index_of(&mut self.nodes, entry.node),
+            disk: index_of(&mut self.disks, (entry.node, entry.disk)),
+        };
+        locations.insert(target, location);
+        Some(location)
+    }
+}
+
+/// Adds an entry if there is none.
+fn index_of<K: Hash + Eq, V: Default>(
+    entries: &mut IndexMap<K, V, FxBuildHasher>,
+    key: K,
+) -> usize {
+    let entry = entries.entry(key);
+    let index = entry.index();
+    entry.or_default();
+    index
 }
 
 impl NodeLoads {
+    fn of(&mut self, choice: &Choice) -> &mut UserLoads {
+        let own = self.users.get_mut(&choice.user);
+        own.expect("a user with a read under way is not forgotten")
+    }
+
     fn make_space_for(&mut self, user: u32) {
         if self.users.len() >= USERS_MAX && !self.users.contains_key(&user) {
             self.users
@@ -111,32 +160,25 @@ struct Latency {
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     target: TargetId,
-    node: NodeId,
-    disk: DiskIndex,
-    load: Load,
-    measured: Disk,
+    location: Location,
+    was_tried: bool,
+    is_avoided: bool,
+    /// The reads under way at its node.
+    busy: u64,
+    /// See `Disk::expected`.
+    expected: u64,
 }
 
-impl Candidate {
-    fn is_avoided(&self, now: Instant) -> bool {
-        self.load.avoid_until.is_some_and(|until| now < until)
-    }
-
+impl Disk {
     /// Its latency as it counts now. An unknown disk counts as fast, so that it is measured.
     fn expected(&self, best: u64, now: Instant) -> u64 {
         let is_equal = |micros| micros <= best.saturating_mul(2).saturating_add(SLACK_MICROS);
-        let slow = self.measured.latency.filter(|it| !is_equal(it.micros));
-        let expected = slow.map_or(best, |latency| {
-            let more = latency.micros.saturating_sub(best);
-            best + more.checked_shr(latency.halvings(now)).unwrap_or(0)
-        });
+        let Some(slow) = self.latency.filter(|it| !is_equal(it.micros)) else {
+            return best;
+        };
+        let more = slow.micros.saturating_sub(best);
+        let expected = best + more.checked_shr(slow.halvings(now)).unwrap_or(0);
         if is_equal(expected) { best } else { expected }
-    }
-
-    /// The estimated duration of a read.
-    fn cost(&self, best: u64, now: Instant) -> u64 {
-        let expected = self.expected(best, now).max(1);
-        expected.saturating_mul(self.load.outstanding + 1)
     }
 }
 
@@ -163,74 +205,91 @@ impl TargetChoice {
         let state = &mut *self.state.lock();
         state.make_space_for(user);
         let own = state.users.entry(user).or_default();
-        let candidate = |target| {
-            let entry = map.targets.get(&target)?;
-            let (node, disk) = (entry.node, entry.disk);
-            let load = own.nodes.get(&node).copied().unwrap_or_default();
-            let measured = own.disks.get(&(node, disk)).copied().unwrap_or_default();
-            Some(Candidate {
-                target,
-                node,
-                disk,
-                load,
-                measured,
-            })
-        };
-        let candidates: SmallVec<Candidate, 4> = chain.serving().filter_map(candidate).collect();
-        let latencies = candidates.iter().filter_map(|it| it.measured.latency);
-        let best = latencies.map(|latency| latency.micros).min().unwrap_or(0);
-        let is_equal = |it: &Candidate| {
-            !tried.contains(&it.target) && !it.is_avoided(now) && it.expected(best, now) == best
-        };
-        let equals = candidates.iter().filter(|candidate| is_equal(candidate));
-        let fewest = equals.map(|it| it.load.outstanding).min().unwrap_or(0);
-        let chosen = (0..candidates.len()).min_by_key(|&place| {
-            let candidate = &candidates[place];
-            // Among equals, the one that was asked longest ago.
-            let (asked, busy) = (candidate.measured.asked, candidate.load.outstanding);
-            let is_joined =
-                || busy < fewest + JOINED_MAX && is_equal(candidate) && is_leaving(candidate.node);
-            let cost = match self.policy {
-                ReplicaChoice::Adaptive if is_joined() => (0, busy),
-                ReplicaChoice::Adaptive => (candidate.cost(best, now), asked),
-                ReplicaChoice::RoundRobin => (0, asked),
-                ReplicaChoice::Head => (0, place as u64),
-                ReplicaChoice::Tail => (0, (candidates.len() - place) as u64),
+        let (mut candidates, mut best) = (SmallVec::<Candidate, 4>::new(), None::<u64>);
+        for target in chain.serving() {
+            let Some(location) = own.location(map, target) else {
+                continue;
             };
-            (
-                tried.contains(&candidate.target),
-                candidate.is_avoided(now),
-                cost,
-            )
-        })?;
-        let Candidate {
-            target, node, disk, ..
-        } = candidates[chosen];
+            let load = &own.nodes[location.node];
+            if let Some(latency) = &own.disks[location.disk].latency {
+                best = Some(best.map_or(latency.micros, |best| best.min(latency.micros)));
+            }
+            candidates.push(Candidate {
+                target,
+                location,
+                was_tried: tried.contains(&target),
+                is_avoided: load.avoid_until.is_some_and(|until| now < until),
+                busy: load.outstanding,
+                expected: 0,
+            });
+        }
+        let (best, mut fewest) = (best.unwrap_or(0), u64::MAX);
+        let is_equal = |it: &Candidate| !it.was_tried && !it.is_avoided && it.expected == best;
+        for candidate in &mut candidates {
+            candidate.expected = own.disks[candidate.location.disk].expected(best, now);
+            if is_equal(candidate) {
+                fewest = fewest.min(candidate.busy);
+            }
+        }
+        let node_of = |it: &Candidate| own.nodes.keys()[it.location.node];
+        let mut chosen = None;
+        for (position, it) in (0..).zip(&candidates) {
+            // Among equals, the one that was asked longest ago.
+            let asked = own.disks[it.location.disk].asked;
+            let is_joined =
+                || is_equal(it) && it.busy < fewest + JOINED_MAX && is_leaving(node_of(it));
+            let cost = match self.policy {
+                ReplicaChoice::Adaptive if is_joined() => (0, it.busy),
+                // The estimated duration of the read.
+                ReplicaChoice::Adaptive => (it.expected.max(1).saturating_mul(it.busy + 1), asked),
+                ReplicaChoice::RoundRobin => (0, asked),
+                ReplicaChoice::Head => (0, position),
+                ReplicaChoice::Tail => (0, u64::MAX - position),
+            };
+            let rank = (it.was_tried, it.is_avoided, cost);
+            if chosen.is_none_or(|(lowest, _)| rank < lowest) {
+                chosen = Some((rank, it));
+            }
+        }
+        let (_, chosen) = chosen?;
+        let (target, location, node) = (chosen.target, chosen.location, node_of(chosen));
         state.choices += 1;
-        own.disks.entry((node, disk)).or_default().asked = state.choices;
-        own.nodes.entry(node).or_default().outstanding += 1;
+        own.disks[location.disk].asked = state.choices;
+        own.nodes[location.node].outstanding += 1;
         Some(ReadTicket {
             loads: self.state.clone(),
-            user,
-            target,
-            node,
-            disk,
+            choice: Choice {
+                user,
+                target,
+                node,
+                location,
+            },
         })
+    }
+
+    /// Whether the reads of a batch may follow one choice (`again`).
+    pub(crate) fn may_repeat(&self) -> bool {
+        self.policy != ReplicaChoice::RoundRobin
+    }
+
+    /// Repeats a choice for another read. A ticket of that choice must still exist.
+    pub(crate) fn again(&self, choice: Choice) -> ReadTicket {
+        self.state.lock().of(&choice).nodes[choice.location.node].outstanding += 1;
+        let loads = self.state.clone();
+        ReadTicket { loads, choice }
     }
 
     /// The node of this ticket did not answer: its user asks it last for a while.
     pub(crate) fn avoid(&self, ticket: &ReadTicket, now: Instant) {
         let mut state = self.state.lock();
-        let own = state.users.entry(ticket.user).or_default();
-        own.nodes.entry(ticket.node).or_default().avoid_until = Some(now + AVOID);
+        state.of(ticket).nodes[ticket.location.node].avoid_until = Some(now + AVOID);
     }
 
     /// The read with this ticket took this long, or at least this long if it was abandoned.
     pub(crate) fn took(&self, ticket: &ReadTicket, took: Duration, now: Instant) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let mut state = self.state.lock();
-        let own = state.users.entry(ticket.user).or_default();
-        let disk = own.disks.entry((ticket.node, ticket.disk)).or_default();
+        let disk = &mut state.of(ticket).disks[ticket.location.disk];
         let latency = match disk.latency {
             Some(before) => before.mean_with(micros, now),
             None => micros,
@@ -250,7 +309,7 @@ impl Latency {
     }
 
     /// The average after a newer latency. Old latencies count as little here as in
-    /// `Candidate::cost`.
+    /// `Disk::expected`.
     fn mean_with(self, newer: u64, now: Instant) -> u64 {
         let difference = self.micros.abs_diff(newer);
         let kept = difference - (difference >> WEIGHT_SHIFT);
@@ -267,19 +326,36 @@ impl Latency {
 #[derive(Debug)]
 pub(crate) struct ReadTicket {
     loads: Arc<Mutex<NodeLoads>>,
+    choice: Choice,
+}
+
+impl Deref for ReadTicket {
+    type Target = Choice;
+
+    fn deref(&self) -> &Choice {
+        &self.choice
+    }
+}
+
+/// The replica that was chosen for a user.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Choice {
     user: u32,
     pub(crate) target: TargetId,
     pub(crate) node: NodeId,
-    pub(crate) disk: DiskIndex,
+    location: Location,
+}
+
+impl Choice {
+    /// Is the same for the tickets of one user and one disk.
+    pub(crate) fn disk(&self) -> usize {
+        self.location.disk
+    }
 }
 
 impl Drop for ReadTicket {
     fn drop(&mut self) {
-        if let Some(own) = self.loads.lock().users.get_mut(&self.user)
-            && let Some(load) = own.nodes.get_mut(&self.node)
-        {
-            load.outstanding -= 1;
-        }
+        self.loads.lock().of(self).nodes[self.location.node].outstanding -= 1;
     }
 }
 

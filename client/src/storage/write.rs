@@ -234,10 +234,7 @@ impl StorageClient {
     /// same one in each chunk.
     pub fn write_many<'a>(&'a self, ranges: Vec<WriteRange<'a>>) -> Writes<'a> {
         let mut writes = Writes::new(&self.shared, self.deadline());
-        for (index, range) in ranges.into_iter().enumerate() {
-            let jobs = writes.take_apart(index, range);
-            writes.begin(index, jobs);
-        }
+        ranges.into_iter().for_each(|range| writes.add_range(range));
         writes
     }
 
@@ -262,7 +259,7 @@ impl StorageClient {
 }
 
 impl<'a> Writes<'a> {
-    fn new(shared: &'a Arc<Shared>, deadline: Instant) -> Self {
+    pub(super) fn new(shared: &'a Arc<Shared>, deadline: Instant) -> Self {
         Self {
             shared,
             deadline,
@@ -274,9 +271,23 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Runs the updates of a range, as soon as fewer than `BEGUN_MAX` others run.
-    fn begin(&mut self, range: usize, jobs: Vec<Job<'a>>) {
-        self.left.extend(jobs.into_iter().map(|job| (range, job)));
+    /// Adds a range of this length with its updates, which run as soon as fewer than `BEGUN_MAX`
+    /// others do. A range that is empty or invalid has none, and ends here.
+    pub(super) fn add(&mut self, length: usize, jobs: Result<Vec<Job<'a>>, Status>) {
+        let (index, missing) = (self.ranges.len(), jobs.as_ref().map_or(0, Vec::len));
+        self.ranges.push(Unfinished {
+            length,
+            missing,
+            changed: false,
+            result: Ok(()),
+        });
+        match jobs {
+            Ok(jobs) if missing > 0 => self.left.extend(jobs.into_iter().map(|it| (index, it))),
+            none => {
+                let result = none.map(drop);
+                self.ended.push_back(RangeWritten { index, result });
+            }
+        }
         self.begin_some();
     }
 
@@ -306,37 +317,27 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Splits a range into its updates. A range that is empty or invalid has none and ends here.
-    fn take_apart(&mut self, index: usize, range: WriteRange<'a>) -> Vec<Job<'a>> {
+    /// Adds a range, with one update for each of its chunks.
+    pub(super) fn add_range(&mut self, range: WriteRange<'a>) {
         let WriteRange {
             inode,
             layout,
             offset,
             data,
         } = range;
-        let checked = check_range(layout, offset, data.len());
-        let mut jobs = Vec::new();
-        if checked.is_ok() {
-            let mut at = 0;
-            for range in layout.split(inode, offset, data.len() as u64) {
-                let payload = data.slice(at..at + range.length as usize);
-                at += range.length as usize;
-                jobs.push(Job::write(layout, range, payload));
-            }
-        }
-        if jobs.is_empty() {
-            self.ended.push_back(RangeWritten {
-                index,
-                result: checked,
-            });
-        }
-        self.ranges.push(Unfinished {
-            length: data.len(),
-            missing: jobs.len(),
-            changed: false,
-            result: Ok(()),
+        let mut at = 0;
+        let job = |range: ChunkRange| {
+            let payload = data.slice(at..at + range.length as usize);
+            at += range.length as usize;
+            Job::write(layout, range, payload)
+        };
+        let jobs = check_range(layout, offset, data.len()).map(|()| {
+            layout
+                .split(inode, offset, data.len() as u64)
+                .map(job)
+                .collect()
         });
-        jobs
+        self.add(data.len(), jobs);
     }
 
     /// An update of a range has ended. The range ends with its last update, even when one has
@@ -413,18 +414,9 @@ impl Shared {
             ..Job::without_payload(layout, chunk, update)
         });
         let mut changing = Writes::new(self, deadline);
-        changing.ranges.push(Unfinished {
-            length: 0,
-            missing: count,
-            changed: false,
-            result: Ok(()),
-        });
-        changing.begin(0, jobs.collect());
-        match changing.next().await {
-            Some(ended) => ended.result.map(|()| count as u64),
-            // There were no updates.
-            None => Ok(0),
-        }
+        changing.add(0, Ok(jobs.collect()));
+        let ended = changing.next().await.expect("one range has one end");
+        ended.result.map(|()| count as u64)
     }
 
     /// Runs one update exactly once. `append` counts its bytes if it is a part of an append. It

@@ -86,6 +86,8 @@ storage:
   stateSize: 1Gi
   # The port on the machine. The admin port is 10 higher.
   port: 7402
+  # Opens the admin port to the network of the machines, for Prometheus. No NetworkPolicy applies there.
+  openAdminPort: false
   resources: {}
   nodeSelector: {}
   tolerations: []

@@ -6,7 +6,10 @@ use client::{FilesetRequest, Requester};
 use files::{Access, FileSystem, HandleId, Needs, ReadParts, Route};
 use fuse_session::{Header, Reply, abi};
 use rustix::io::Errno;
-use types::id::{InodeId, LockOwner};
+use types::{
+    id::{InodeId, LockOwner},
+    status::Status,
+};
 
 use super::{Adapter, replies};
 use crate::{
@@ -21,9 +24,8 @@ impl Adapter {
     pub(super) fn open(&self, header: Header, flags: i32, reply: Reply) {
         let (identity, inode) = (self.identity(header), self.inode(header.inode));
         let kept = self.core.still_kept(header.thread, inode);
-        let work = move |core: Arc<Core>| async move {
-            let _kept = kept;
-            match core.open(&identity, inode, flags).await {
+        let answer = move |core: &Core, opened: Result<(HandleId, u32), Status>, reply: Reply| {
+            match opened {
                 Ok((handle, flags)) => {
                     core.opened_by(handle, header.thread);
                     if !reply.opened(handle.0, flags) {
@@ -33,7 +35,18 @@ impl Adapter {
                 Err(status) => reply.error(core.failed_use(header.thread, "open", &status)),
             }
         };
-        self.run(header, Needs::Metadata, "open", work);
+        let (_context, origin) = (self.runtime.enter(), self.core.files.origin(header.number));
+        let try_open = || self.core.try_open(&identity, inode, flags, origin.clone());
+        if let Some(opened) = self.measured("open", try_open) {
+            answer(&self.core, opened, reply);
+            // In the runtime, which keeps the file a little longer.
+            return drop(kept);
+        }
+        let work = move |core: Arc<Core>| async move {
+            let _kept = kept;
+            answer(&core, core.open(&identity, inode, flags).await, reply);
+        };
+        self.run_for(origin, header, Needs::Metadata, "open", work);
     }
 
     pub(super) fn read_alone(&self, header: Header, arguments: &abi::fuse_read_in, reply: Reply) {

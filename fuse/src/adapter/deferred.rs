@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use common::{
     env::{Env, Instant},
-    sync::Mutex,
+    sync::Skippable,
 };
 use fuse_session::Header;
 use rustc_hash::FxHashMap;
@@ -25,14 +25,14 @@ type Key = (u32, u32, InodeId);
 /// The errors of lookups that wait for the next request of their program.
 pub(super) struct DeferredErrors {
     env: Env,
-    errors: Mutex<FxHashMap<Key, (Instant, Status)>>,
+    errors: Skippable<FxHashMap<Key, (Instant, Status)>>,
 }
 
 impl DeferredErrors {
     pub(super) fn new(env: &Env) -> Self {
         Self {
             env: env.clone(),
-            errors: Mutex::default(),
+            errors: Skippable::default(),
         }
     }
 
@@ -45,7 +45,10 @@ impl DeferredErrors {
     /// The error for a request about an inode, if the thread has reached it by a lookup that has
     /// failed.
     pub(super) fn take(&self, header: Header, inode: InodeId) -> Option<Status> {
-        let (mut errors, key) = (self.errors.lock(), (header.thread, header.uid, inode));
+        let (mut errors, key) = (
+            self.errors.lock_unless_idle()?,
+            (header.thread, header.uid, inode),
+        );
         let (until, status) = match header.thread {
             // All threads that this process does not see have this number, and several of them may
             // have failed.
@@ -58,7 +61,9 @@ impl DeferredErrors {
     /// The thread has looked the inode up successfully.
     pub(super) fn found(&self, header: Header, inode: InodeId) {
         let key = (header.thread, header.uid, inode);
-        self.errors.lock().remove(&key);
+        if let Some(mut errors) = self.errors.lock_unless_idle() {
+            errors.remove(&key);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 use client::Since;
 use common::{
     env::{Env, Instant},
-    sync::Mutex,
+    sync::Skippable,
 };
 use files::HeldOpen;
 use types::{
@@ -43,8 +43,8 @@ const FILES_KEPT: u32 = 4;
 /// not see have the number 0.
 #[derive(Debug, Default)]
 pub(crate) struct Repeating {
-    failed: Mutex<BTreeMap<u32, Failed>>,
-    kept: Mutex<BTreeMap<(u32, InodeId), Weak<HeldOpen>>>,
+    failed: Skippable<BTreeMap<u32, Failed>>,
+    kept: Skippable<BTreeMap<(u32, InodeId), Weak<HeldOpen>>>,
 }
 
 /// What is known of a thread after its failure.
@@ -94,8 +94,8 @@ impl Repeating {
 
     /// Whether the next lookup of a thread may belong to a repeated system call.
     pub(crate) fn has(&self, thread: u32, now: Instant) -> bool {
-        let threads = self.failed.lock();
-        threads.get(&thread).is_some_and(|it| it.until > now)
+        let threads = self.failed.lock_unless_idle();
+        threads.is_some_and(|all| all.get(&thread).is_some_and(|it| it.until > now))
     }
 
     /// The kernel looks a name up again and again while other threads find other files under it. So
@@ -130,7 +130,7 @@ impl Core {
         let file = self
             .repeating
             .kept
-            .lock()
+            .lock_unless_idle()?
             .get(&(thread, inode))?
             .upgrade()?;
         Some(KeptFile(self.env().clone(), file))

@@ -1,7 +1,5 @@
 //! What programs have changed through mappings of files (mmap(2)), when the kernel writes it back.
 
-use std::ops::Range;
-
 use common::buf::RegisteredBuf;
 use futures::{StreamExt as _, stream};
 use types::status::Status;
@@ -9,9 +7,7 @@ use types::status::Status;
 use super::Core;
 use crate::core::Descriptor;
 
-/// With more changed parts in one request, the bytes between them are sent too. They are read again
-/// immediately before, so that they are as new as those of other clients. **What another client
-/// writes there at the same moment can be lost.**
+/// More changed parts of one request bypass the buffer, in which each would take a page.
 const PARTS_MAX: usize = 256;
 /// The parts that are written at the same time if they do not fit into the buffer.
 const PARALLEL: usize = 16;
@@ -42,8 +38,14 @@ impl Core {
                 written
             }
             many if many.len() > PARTS_MAX => {
-                self.fill_gaps(Descriptor { handle, inode }, offset, &data, many)
-                    .await
+                let (data, at) = (data.freeze(), |start| offset + start as u64);
+                let runs = many.iter().map(|it| (at(it.start), data.slice(it.clone())));
+                let written = self.files.write_pages_now(handle, runs.collect()).await;
+                written.map(|_| {
+                    for part in many {
+                        images.written(inode, at(part.start), &data[part.clone()]);
+                    }
+                })
             }
             _ => {
                 let data = &data;
@@ -62,35 +64,5 @@ impl Core {
             self.files.lose_pages(handle, offset, status);
         }
         written
-    }
-
-    /// Writes everything from the first changed byte to the last, with the present content between
-    /// the parts. Does not use the buffer, from which the old content would be sent later.
-    async fn fill_gaps(
-        &self,
-        Descriptor { handle, inode }: Descriptor,
-        offset: u64,
-        data: &[u8],
-        parts: &[Range<usize>],
-    ) -> Result<(), Status> {
-        let first = parts.first().map_or(0, |part| part.start);
-        let last = parts.last().map_or(0, |part| part.end);
-        let (start, length) = (offset + first as u64, last - first);
-        let read = u32::try_from(length).unwrap_or(u32::MAX);
-        let present = self.files.read(handle, start, read).await?.bytes;
-        let mut all = self.files.buffers().allocate_zeroed(length);
-        let present = present.as_deref().unwrap_or_default();
-        all[..present.len()].copy_from_slice(present);
-        for part in parts {
-            all[part.start - first..part.end - first].copy_from_slice(&data[part.clone()]);
-        }
-        self.files
-            .write_pages_now(handle, start, all.freeze())
-            .await?;
-        for part in parts {
-            let at = offset + part.start as u64;
-            self.cache.images.written(inode, at, &data[part.clone()]);
-        }
-        Ok(())
     }
 }

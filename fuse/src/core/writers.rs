@@ -9,7 +9,7 @@ use std::{
 
 use common::{
     env::{Env, Instant},
-    sync::Mutex,
+    sync::{Mutex, Sharded},
 };
 use files::HandleId;
 use rustc_hash::FxHashMap;
@@ -32,25 +32,31 @@ struct Processes {
 /// The writers of the handles that this process has opened for writing.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
-    handles: Mutex<FxHashMap<HandleId, Processes>>,
+    handles: Sharded<Mutex<FxHashMap<HandleId, Processes>>>,
     processes: Mutex<BTreeMap<u32, (Instant, u32)>>,
 }
 
 impl Writers {
     /// A thread has opened a handle for writing.
     pub(crate) fn opened(&self, env: &Env, handle: HandleId, thread: u32) {
-        self.handles.lock().entry(handle).or_default();
+        self.handles.of(handle.0).lock().entry(handle).or_default();
         self.writes(env, handle, thread);
     }
 
     /// A thread writes through a handle.
     pub(crate) fn writes(&self, env: &Env, handle: HandleId, thread: u32) {
         let is_new = |it: &Processes| it.last_thread != Some(thread);
-        if !self.handles.lock().get(&handle).is_some_and(is_new) {
+        if !self
+            .handles
+            .of(handle.0)
+            .lock()
+            .get(&handle)
+            .is_some_and(is_new)
+        {
             return;
         }
         let process = self.process_of(env, thread);
-        if let Some(writers) = self.handles.lock().get_mut(&handle) {
+        if let Some(writers) = self.handles.of(handle.0).lock().get_mut(&handle) {
             writers.last_thread = Some(thread);
             writers.all.extend(process);
         }
@@ -65,13 +71,13 @@ impl Writers {
         let Some(process) = threads::process_in(&threads::status(thread)) else {
             return false;
         };
-        let was_writer =
-            (self.handles.lock().get_mut(&handle)).is_none_or(|it| it.all.remove(&process));
+        let was_writer = (self.handles.of(handle.0).lock().get_mut(&handle))
+            .is_none_or(|it| it.all.remove(&process));
         was_writer && threads::has_died_of_signal(thread)
     }
 
     pub(crate) fn released(&self, handle: HandleId) {
-        self.handles.lock().remove(&handle);
+        self.handles.of(handle.0).lock().remove(&handle);
     }
 
     fn process_of(&self, env: &Env, thread: u32) -> Option<u32> {

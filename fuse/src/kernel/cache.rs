@@ -1,26 +1,22 @@
 //! Keeps track of what the kernel caches of files, and makes it drop cached data that other clients
 //! have changed.
 
+mod length_record;
 mod lengths;
+mod open_handles;
 mod writes;
 
 use std::{
-    collections::hash_map::Entry,
     fmt, io,
-    ops::Range,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use common::{
-    env::{Env, Instant},
-    sync::Mutex,
-};
+use common::env::{Env, Instant};
 use files::{Access, Cache, ContentStamp, HandleId, PageCache, Permit, Resumed, UserPermits};
 use fuse_session::{Notifier, abi};
 use futures::{channel::oneshot, future::BoxFuture};
 use handover::{Handover, Word};
-use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use types::{
     id::InodeId,
@@ -28,13 +24,10 @@ use types::{
     lease::{Fact, TERM},
 };
 
-use self::lengths::LengthRecord;
+use self::open_handles::{OpenHandles, OpenState};
 pub(crate) use self::{lengths::Shortening, writes::PendingWrite};
 use super::{
-    inodes::InodeTable,
-    length::{SETTLING, Use},
-    names::KernelNames,
-    page_images::PageImages,
+    inodes::InodeTable, length::SETTLING, names::KernelNames, page_images::PageImages,
     refreshes::Refreshes,
 };
 use crate::{flags, kernel_release, kernel_release::Release, top::Top};
@@ -103,82 +96,6 @@ impl Listener for Kernel {
     }
 }
 
-/// The open files and directories.
-#[derive(Debug, Default)]
-struct OpenHandles {
-    handles: FxHashMap<HandleId, OpenState>,
-    files: FxHashMap<InodeId, OpenFile>,
-}
-
-/// What the handles of one file have in common.
-#[derive(Debug, Default)]
-struct OpenFile {
-    handles: usize,
-    /// How many of them write through the kernel's cache.
-    cached_writers: usize,
-    record: Option<LengthRecord>,
-    /// See `PendingWrite`.
-    pending: Vec<Range<u64>>,
-}
-
-impl OpenHandles {
-    fn add(&mut self, handle: HandleId, state: OpenState) {
-        self.handles.insert(handle, state);
-        if let Some(inode) = state.file {
-            let file = self.files.entry(inode).or_default();
-            file.handles += 1;
-            file.cached_writers += usize::from(state.writes && !state.is_direct);
-        }
-    }
-
-    fn remove(&mut self, handle: HandleId) -> Option<OpenState> {
-        let state = self.handles.remove(&handle)?;
-        if let Some(inode) = state.file
-            && let Entry::Occupied(mut entry) = self.files.entry(inode)
-        {
-            let file = entry.get_mut();
-            file.handles -= 1;
-            file.cached_writers -= usize::from(state.writes && !state.is_direct);
-            if file.handles == 0 {
-                entry.remove();
-            }
-        }
-        Some(state)
-    }
-
-    fn use_of(&self, inode: InodeId) -> Use {
-        match self.files.get(&inode) {
-            Some(file) if file.cached_writers > 0 => Use::Written,
-            Some(_) => Use::Open,
-            None => Use::Closed,
-        }
-    }
-
-    fn record(&self, inode: InodeId) -> Option<&LengthRecord> {
-        self.files.get(&inode)?.record.as_ref()
-    }
-}
-
-/// What the mount knows of an open file or directory, beyond the file layer.
-#[derive(Clone, Copy, Debug)]
-struct OpenState {
-    /// The thread that has opened the file, or 0 if it is unknown.
-    opener: u32,
-    opened: Instant,
-    /// `None` for a directory.
-    file: Option<InodeId>,
-    /// It is open for writing.
-    writes: bool,
-    /// Set when programs can map it for writing.
-    maps: Option<InodeId>,
-    /// Reads and writes bypass the kernel's cache.
-    is_direct: bool,
-    /// Set when the kernel drops the pages of the file before open(2) returns: the content with
-    /// which the file was opened. Taken at the first read, because a read proves that open(2) has
-    /// returned.
-    drops_pages: Option<ContentStamp>,
-}
-
 /// What the next process has to know of an open file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenFlags {
@@ -211,7 +128,7 @@ pub(crate) struct KernelCache {
     /// What the file layer knows.
     known: Arc<Cache>,
     pub(crate) images: PageImages,
-    open: Mutex<OpenHandles>,
+    open: OpenHandles,
     /// Set once the kernel has mounted the file system.
     listener: OnceLock<Arc<dyn Listener>>,
     waiting: UserPermits,
@@ -275,7 +192,7 @@ impl KernelCache {
             names: KernelNames::new(cache),
             known: cache.clone(),
             images: PageImages::default(),
-            open: Mutex::default(),
+            open: OpenHandles::default(),
             listener: OnceLock::new(),
             waiting: UserPermits::new(WAITING_MAX),
             refreshes: Refreshes::default(),
@@ -335,7 +252,7 @@ impl KernelCache {
             is_direct: answer & abi::FOPEN_DIRECT_IO != 0,
             drops_pages: (!keeps_pages).then_some(content),
         };
-        self.open.lock().add(handle, state);
+        self.open.add(handle, state);
         self.record_length(inode.id);
         answer
     }
@@ -362,7 +279,7 @@ impl KernelCache {
             is_direct: answer & abi::FOPEN_DIRECT_IO != 0,
             drops_pages: None,
         };
-        self.open.lock().add(handle, state);
+        self.open.add(handle, state);
     }
 
     /// Notes that a directory was opened.
@@ -376,15 +293,13 @@ impl KernelCache {
             is_direct: false,
             drops_pages: None,
         };
-        self.open.lock().handles.insert(handle, state);
+        self.open.add(handle, state);
     }
 
     /// Notes that a program reads through a handle.
     pub(crate) fn reads(&self, handle: HandleId, inode: InodeId) {
-        let mut open = self.open.lock();
-        let state = open.handles.get_mut(&handle);
-        let dropped = state.and_then(|state| Some((state.drops_pages.take()?, state.maps)));
-        drop(open);
+        let take = |state: &mut OpenState| Some((state.drops_pages.take()?, state.maps));
+        let dropped = self.open.with_handle(handle, take).flatten();
         if let Some((content, maps)) = dropped {
             self.inodes.dropped_pages(inode, content);
             if maps.is_some() {
@@ -395,20 +310,17 @@ impl KernelCache {
 
     /// Whether reads and writes through this handle bypass the kernel's cache.
     pub(crate) fn is_direct(&self, handle: HandleId) -> bool {
-        let open = self.open.lock();
-        let state = open.handles.get(&handle);
-        state.is_some_and(|state| state.is_direct)
+        self.open.with_handle(handle, |state| state.is_direct) == Some(true)
     }
 
     /// When a file or a directory was opened.
     pub(crate) fn opened_at(&self, handle: HandleId) -> Option<Instant> {
-        let open = self.open.lock();
-        open.handles.get(&handle).map(|state| state.opened)
+        self.open.with_handle(handle, |state| state.opened)
     }
 
     /// Notes that the kernel has closed a handle.
     pub(crate) fn closed(&self, handle: HandleId) {
-        let closed = self.open.lock().remove(handle);
+        let closed = self.open.remove(handle);
         if let Some(inode) = closed.and_then(|state| state.maps) {
             self.images.closed(inode);
         }

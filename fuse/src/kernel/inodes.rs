@@ -13,7 +13,10 @@ use std::{
 };
 
 use client::Since;
-use common::{env::Instant, sync::Mutex};
+use common::{
+    env::Instant,
+    sync::{Mutex, Sharded},
+};
 use files::shrink_sparse;
 use files::{Cache, ContentStamp};
 use rustc_hash::FxHashMap;
@@ -36,7 +39,7 @@ const ANSWERED_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct InodeTable {
     /// The top directory of the mount.
     top: InodeId,
-    inodes: Mutex<FxHashMap<InodeId, Remembered>>,
+    inodes: Sharded<Mutex<FxHashMap<InodeId, Remembered>>>,
     cache: Arc<Cache>,
     /// The kernel also remembers inodes of which the previous process has told it. They are not in
     /// the table until the kernel asks about them.
@@ -102,8 +105,10 @@ impl InodeTable {
             lookups: 1,
             ..Remembered::default()
         };
+        let inodes = Sharded::<Mutex<FxHashMap<_, _>>>::default();
+        inodes.of(top.0).lock().insert(top, root);
         Self {
-            inodes: Mutex::new(FxHashMap::from_iter([(top, root)])),
+            inodes,
             top,
             cache: cache.clone(),
             is_resumed: AtomicBool::new(false),
@@ -118,7 +123,7 @@ impl InodeTable {
     /// Notes that the kernel asks about an inode, so that it remembers it.
     pub(crate) fn asked_about(&self, inode: InodeId) {
         if self.is_resumed.load(Ordering::Relaxed) {
-            let mut table = self.inodes.lock();
+            let mut table = self.inodes.of(inode.0).lock();
             table.entry(inode).or_insert_with(|| Remembered {
                 lookups: 1,
                 ..Remembered::resumed()
@@ -128,7 +133,10 @@ impl InodeTable {
 
     /// Counts a lookup by the kernel, which is sent these attributes.
     pub(crate) fn remember(&self, inode: &Inode, since: Since) {
-        let (mut table, is_resumed) = (self.inodes.lock(), self.is_resumed.load(Ordering::Relaxed));
+        let (mut table, is_resumed) = (
+            self.inodes.of(inode.id.0).lock(),
+            self.is_resumed.load(Ordering::Relaxed),
+        );
         let remembered = table.entry(inode.id).or_insert_with(|| {
             if is_resumed {
                 Remembered::resumed()
@@ -158,7 +166,9 @@ impl InodeTable {
         if matches!(name, b"" | b"." | b"..") {
             return;
         }
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
+        if let Some(remembered) = self.inodes.of(inode.0).lock().get_mut(&inode)
+            && (remembered.name.as_ref()).is_none_or(|it| it.0 != directory || *it.1 != *name)
+        {
             remembered.name = Some((directory, name.into()));
         }
     }
@@ -168,12 +178,12 @@ impl InodeTable {
         if self.cache.last_known(inode, |it, _| it.has_filesets()) == Some(false) {
             return None;
         }
-        self.inodes.lock().get(&inode)?.name.clone()
+        self.inodes.of(inode.0).lock().get(&inode)?.name.clone()
     }
 
     /// Notes that a name was changed, if it is that of this inode.
     pub(crate) fn renamed(&self, inode: InodeId, from: Name<'_>, to: Name<'_>) {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.0).lock();
         let name = table.get_mut(&inode).and_then(|inode| inode.name.as_mut());
         if let Some(name) = name.filter(|(directory, name)| Name::new(*directory, name) == from) {
             *name = (to.directory, to.name.into());
@@ -182,7 +192,7 @@ impl InodeTable {
 
     /// Notes that a name of an inode was removed.
     pub(crate) fn unnamed(&self, inode: InodeId, removed: Name<'_>) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
+        if let Some(remembered) = self.inodes.of(inode.0).lock().get_mut(&inode) {
             let is_removed =
                 |name: &mut (InodeId, Box<[u8]>)| Name::new(name.0, &name.1) == removed;
             remembered.name.take_if(is_removed);
@@ -192,14 +202,17 @@ impl InodeTable {
     /// The last known attributes of the inode that the kernel has last found under a name. This
     /// searches the whole table, because only lookups that have failed need it.
     pub(crate) fn last_named(&self, parent: InodeId, name: &[u8]) -> Option<Box<(Inode, Since)>> {
-        let table = self.inodes.lock();
-        let named = table.iter().filter(|(_, remembered)| {
-            let last = remembered.name.as_ref();
-            last.is_some_and(|last| last.0 == parent && *last.1 == *name)
+        let newest = self.inodes.all().filter_map(|shard| {
+            let table = shard.lock();
+            let named = table.iter().filter(|(_, remembered)| {
+                let last = remembered.name.as_ref();
+                last.is_some_and(|last| last.0 == parent && *last.1 == *name)
+            });
+            named.map(|(inode, it)| (it.found, *inode)).max()
         });
-        let (inode, _) = named.max_by_key(|(_, it)| it.found)?;
+        let (_, inode) = newest.max()?;
         let now = self.cache.leases().asks();
-        self.cache.last_known(*inode, |known, since| {
+        self.cache.last_known(inode, |known, since| {
             Box::new((known.clone(), since.unwrap_or(now)))
         })
     }
@@ -211,13 +224,19 @@ impl InodeTable {
 
     /// Whether the kernel may have attributes or pages of an inode.
     pub(crate) fn is_remembered(&self, inode: InodeId) -> bool {
-        self.is_resumed.load(Ordering::Relaxed) || self.inodes.lock().contains_key(&inode)
+        self.is_resumed.load(Ordering::Relaxed)
+            || self.inodes.of(inode.0).lock().contains_key(&inode)
     }
 
     /// Whether the kernel was sent an inode a moment ago, so that it may not have processed the
     /// answer yet.
     pub(crate) fn is_new(&self, inode: InodeId) -> bool {
-        let found = self.inodes.lock().get(&inode).and_then(|inode| inode.found);
+        let found = self
+            .inodes
+            .of(inode.0)
+            .lock()
+            .get(&inode)
+            .and_then(|inode| inode.found);
         found.is_some_and(|found| {
             self.cache.leases().now().saturating_duration_since(found) < ANSWERED_MAX
         })
@@ -225,10 +244,11 @@ impl InodeTable {
 
     /// The last known path of an inode, from the top of the mount.
     pub(crate) fn path(&self, inode: InodeId) -> Option<String> {
-        let (table, mut names, mut at) = (self.inodes.lock(), Vec::new(), inode);
+        let (mut names, mut at) = (Vec::new(), inode);
         while at != self.top {
+            let table = self.inodes.of(at.0).lock();
             let (directory, name) = table.get(&at)?.name.as_ref()?;
-            names.push(String::from_utf8_lossy(name));
+            names.push(String::from_utf8_lossy(name).into_owned());
             at = *directory;
             if names.len() > DEPTH_MAX {
                 return None;
@@ -240,7 +260,7 @@ impl InodeTable {
 
     /// The attributes of a directory that was removed, while the kernel remembers it.
     pub(crate) fn removed_directory(&self, inode: InodeId) -> Option<Inode> {
-        self.inodes.lock().get(&inode)?.directory?;
+        self.inodes.of(inode.0).lock().get(&inode)?.directory?;
         self.cache.last_known(inode, |known, _| Inode {
             nlink: 0,
             ..known.clone()
@@ -249,7 +269,7 @@ impl InodeTable {
 
     /// Notes that a directory still existed for a request that was sent at `asked`.
     pub(crate) fn saw_directory(&self, inode: InodeId, asked: Instant) {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.0).lock();
         let remembered = table.get_mut(&inode);
         if let Some(directory) = remembered.and_then(|inode| inode.directory.as_mut()) {
             directory.saw(asked);
@@ -265,14 +285,19 @@ impl InodeTable {
         if let Some(Some(since)) = self.cache.last_known(inode, |_, since| since) {
             self.saw_directory(inode, since.asked);
         }
-        let directory = self.inodes.lock().get(&inode).and_then(|it| it.directory);
+        let directory = self
+            .inodes
+            .of(inode.0)
+            .lock()
+            .get(&inode)
+            .and_then(|it| it.directory);
         directory.is_some_and(|directory| directory.was_reached(at))
     }
 
     /// Notes that the kernel gets attributes of an inode that it may know from the previous
     /// process, or without a lookup.
     pub(crate) fn learn(&self, inode: &Inode, since: Since) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
+        if let Some(remembered) = self.inodes.of(inode.id.0).lock().get_mut(&inode.id) {
             remembered.sent(inode);
             self.cache.pin(inode);
             if inode.kind() == FileKind::Directory {
@@ -286,7 +311,7 @@ impl InodeTable {
     /// Notes that the kernel gets attributes that are noted already, or that are not current any
     /// more.
     pub(crate) fn sent(&self, inode: &Inode) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode.id) {
+        if let Some(remembered) = self.inodes.of(inode.id.0).lock().get_mut(&inode.id) {
             remembered.sent(inode);
         }
     }
@@ -297,7 +322,7 @@ impl InodeTable {
         inode: InodeId,
         event: impl FnOnce(&mut KernelLength, Instant) -> T,
     ) -> Option<T> {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.0).lock();
         Some(event(
             &mut table.get_mut(&inode)?.length,
             self.cache.leases().now(),
@@ -306,7 +331,7 @@ impl InodeTable {
 
     /// The kernel has forgotten `count` lookups. Returns whether it still remembers the inode.
     pub(crate) fn forget(&self, inode: InodeId, count: u64) -> bool {
-        let mut table = self.inodes.lock();
+        let mut table = self.inodes.of(inode.0).lock();
         let Some(remembered) = table.get_mut(&inode) else {
             return false;
         };
@@ -324,7 +349,7 @@ impl InodeTable {
     /// content. Then the caller makes the kernel drop them, and passes the number to
     /// `dropped_attributes`.
     pub(crate) fn outdated_answers(&self, inode: InodeId, now: ContentStamp) -> Option<u64> {
-        let table = self.inodes.lock();
+        let table = self.inodes.of(inode.0).lock();
         let remembered = table.get(&inode)?;
         match remembered.sent {
             Sent::Of(content) if content == now => None,
@@ -337,7 +362,7 @@ impl InodeTable {
     /// The kernel has dropped the attributes of an inode. It may have kept attributes that it got
     /// at the same time.
     pub(crate) fn dropped_attributes(&self, inode: InodeId, answers: u64) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
+        if let Some(remembered) = self.inodes.of(inode.0).lock().get_mut(&inode) {
             remembered.sent = if remembered.answers == answers {
                 Sent::Nothing
             } else {
@@ -348,13 +373,13 @@ impl InodeTable {
 
     /// Whether all pages that the kernel has of a file are at least as new as this content.
     pub(crate) fn has_pages_of(&self, inode: InodeId, now: ContentStamp) -> bool {
-        let table = self.inodes.lock();
+        let table = self.inodes.of(inode.0).lock();
         table.get(&inode).and_then(|inode| inode.pages) == Some(now)
     }
 
     /// The kernel has dropped all pages of a file after it was opened with this content.
     pub(crate) fn dropped_pages(&self, inode: InodeId, content: ContentStamp) {
-        if let Some(remembered) = self.inodes.lock().get_mut(&inode) {
+        if let Some(remembered) = self.inodes.of(inode.0).lock().get_mut(&inode) {
             remembered.pages = Some(content);
         }
     }
@@ -368,7 +393,7 @@ impl InodeTable {
     /// How many inodes the kernel remembers besides the root.
     #[cfg(test)]
     fn len(&self) -> usize {
-        self.inodes.lock().len() - 1
+        self.inodes.all().map(|it| it.lock().len()).sum::<usize>() - 1
     }
 }
 

@@ -22,7 +22,10 @@ use std::{
     ops::Range,
 };
 
-use common::{config::memory::scaled, sync::Mutex};
+use common::{
+    config::memory::scaled,
+    sync::{Idle, Skippable},
+};
 use types::id::InodeId;
 
 /// The unit in which content is remembered. Pages of the kernel are this long, or a multiple of it.
@@ -42,7 +45,7 @@ const WORD: usize = 8;
 
 /// What the kernel has read into mapped pages, so that a write-back stores only the changed bytes.
 #[derive(Debug, Default)]
-pub(crate) struct PageImages(Mutex<Images>);
+pub(crate) struct PageImages(Skippable<Images>);
 
 #[derive(Debug, Default)]
 struct Images {
@@ -95,6 +98,12 @@ impl Image {
 impl PageRange {
     fn pages(&self) -> Range<u64> {
         self.bytes.start / PAGE as u64..self.bytes.end.div_ceil(PAGE as u64)
+    }
+}
+
+impl Idle for Images {
+    fn is_idle(&self) -> bool {
+        self.files.is_empty()
     }
 }
 
@@ -200,7 +209,9 @@ impl PageImages {
         length: usize,
         content: &[&[u8]],
     ) -> bool {
-        let images = &mut *self.0.lock();
+        let Some(mut images) = self.0.lock_unless_idle() else {
+            return false;
+        };
         let Some(file) = images.files.get(&inode) else {
             return false;
         };

@@ -37,13 +37,16 @@ pub use self::{
     },
     shared::SharedMemory,
 };
-use crate::sync::Mutex;
+use crate::{env::PerThread, sync::Mutex};
 
 /// The alignment of every buffer. Sizes are rounded up to a multiple of it.
 pub const BUF_ALIGN: usize = 4096;
 
 /// The size of a huge page on x86-64, and on aarch64 with pages of 4 KiB.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// An I/O thread has free buffers of its own up to this size, which is that of a batch of reads.
+const OF_THREAD_MAX: usize = 256 << 10;
 
 static REGIONS_FREED: AtomicU64 = AtomicU64::new(0);
 
@@ -150,10 +153,12 @@ struct Region {
 }
 
 impl Region {
+    #[inline]
     fn extent(&self) -> &Extent {
         self.extent.as_ref().expect("taken only in drop")
     }
 
+    #[inline]
     fn start(&self, offset: usize) -> NonNull<u8> {
         let extent = self.extent();
         extent.slab.at(extent.offset + offset)
@@ -189,7 +194,7 @@ impl Drop for Region {
                 } else {
                     free.give_back(extent);
                     let burst = pool.burst_bytes.load(Ordering::Relaxed);
-                    free.take_surplus(pool.idle_bytes_max.max(burst), u64::MAX)
+                    free.take_surplus(pool.idle_bytes_max.max(burst), |_, _| true)
                 }
             };
             drop(unused);
@@ -206,9 +211,36 @@ struct PoolShared {
     memory: Option<Arc<SharedMemory>>,
 }
 
-/// The pool that buffers are allocated from and return to.
+impl PoolShared {
+    fn new(idle_bytes_max: usize, memory: Option<Arc<SharedMemory>>) -> Arc<Self> {
+        Arc::new(Self {
+            free: Mutex::default(),
+            idle_bytes_max,
+            burst_bytes: AtomicUsize::new(0),
+            memory,
+        })
+    }
+
+    /// Allocates a new slab and returns one extent of it. The others are added to the free ones.
+    fn cut(&self, capacity: usize) -> Extent {
+        let (first, rest) = slab::cut(capacity, self.idle_bytes_max, self.memory.as_ref());
+        let mut free = self.free.lock();
+        for extent in rest {
+            free.give_back(extent);
+        }
+        first
+    }
+
+    fn free_old(&self, idle_bytes_max: usize) {
+        let old = self.free.lock().take_old(idle_bytes_max);
+        drop(old);
+    }
+}
+
+/// The pool that buffers are allocated from and return to. Each I/O thread has a part of its own
+/// for small buffers, which keeps a quarter as much unused memory (protocol BA9).
 #[derive(Clone)]
-pub struct BufPool(Arc<PoolShared>);
+pub struct BufPool(Arc<PoolShared>, Arc<PerThread<Arc<PoolShared>>>);
 
 impl fmt::Debug for BufPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -239,16 +271,11 @@ impl BufPool {
     }
 
     fn with(idle_bytes_max: usize, memory: Option<Arc<SharedMemory>>) -> Self {
-        Self(Arc::new(PoolShared {
-            free: Mutex::default(),
-            idle_bytes_max,
-            burst_bytes: AtomicUsize::new(0),
-            memory,
-        }))
+        Self(PoolShared::new(idle_bytes_max, memory), Arc::default())
     }
 
-    /// Keeps up to `bytes` of unused memory for a while, because making it again costs more than
-    /// filling it. The caller has to call `free_old` regularly.
+    /// Keeps up to `bytes` of unused memory until `free_old`, because making it again costs more
+    /// than filling it.
     pub fn keep_bursts(&self, bytes: usize) {
         self.0.burst_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -268,10 +295,11 @@ impl BufPool {
         }));
     }
 
-    /// Frees the memory beyond the usual limit that was not used since the last call.
+    /// Frees the memory beyond the usual limit that was not used since the last call. What is
+    /// registered with a card stays (protocol HS14).
     pub fn free_old(&self) {
-        let old = self.0.free.lock().take_old(self.0.idle_bytes_max);
-        drop(old);
+        self.0.free_old(self.0.idle_bytes_max);
+        self.1.all().for_each(|part| part.free_old(0));
     }
 
     /// The memory of the buffers, if other processes can be given access to it.
@@ -283,26 +311,19 @@ impl BufPool {
     /// that it uses is the next power of two.
     pub fn allocate(&self, length: usize) -> RegisteredBuf {
         let capacity = length.max(BUF_ALIGN).next_power_of_two();
-        let recycled = self.0.free.lock().take(capacity);
+        let make = || PoolShared::new(self.0.idle_bytes_max / 4, self.0.memory.clone());
+        let own = (capacity <= OF_THREAD_MAX).then(|| self.1.get(make));
+        let pool = own.flatten().unwrap_or(&self.0);
+        let recycled = pool.free.lock().take(capacity);
         let region = Region {
-            extent: Some(recycled.unwrap_or_else(|| self.cut(capacity))),
-            pool: Arc::downgrade(&self.0),
+            extent: Some(recycled.unwrap_or_else(|| pool.cut(capacity))),
+            pool: Arc::downgrade(pool),
         };
         RegisteredBuf {
             region: Arc::new(region),
             offset: 0,
             length,
         }
-    }
-
-    /// Allocates a new slab and returns one extent of it. The others are added to the free ones.
-    fn cut(&self, capacity: usize) -> Extent {
-        let (first, rest) = slab::cut(capacity, self.0.idle_bytes_max, self.memory());
-        let mut free = self.0.free.lock();
-        for extent in rest {
-            free.give_back(extent);
-        }
-        first
     }
 
     /// Allocates a buffer of `length` zero bytes.
@@ -329,6 +350,16 @@ pub struct RegisteredBuf {
 }
 
 impl RegisteredBuf {
+    /// The number of bytes.
+    pub fn len(&self) -> usize {
+        self.length
+    }
+
+    /// Whether it has no bytes.
+    pub fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
     /// The id of the region. Transports use it as the key of the registration.
     pub fn region_id(&self) -> u64 {
         self.region.extent().slab.id()
@@ -403,6 +434,7 @@ impl RegisteredBuf {
 impl Deref for RegisteredBuf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: the view is inside the region, which is completely initialized, and no other view
         // overlaps it.
@@ -411,6 +443,7 @@ impl Deref for RegisteredBuf {
 }
 
 impl DerefMut for RegisteredBuf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as for deref. `&mut self` and the uniqueness of views make the access exclusive.
         unsafe { slice::from_raw_parts_mut(self.region.start(self.offset).as_ptr(), self.length) }
@@ -432,6 +465,16 @@ pub struct SharedBuf {
 }
 
 impl SharedBuf {
+    /// The number of bytes.
+    pub fn len(&self) -> usize {
+        self.length
+    }
+
+    /// Whether it has no bytes.
+    pub fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
     /// The id of the region. Transports use it as the key of the registration.
     pub fn region_id(&self) -> u64 {
         self.region.extent().slab.id()
@@ -479,6 +522,7 @@ impl SharedBuf {
 impl Deref for SharedBuf {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: the view is inside the region. It was frozen, so nothing writes to it any more.
         unsafe { slice::from_raw_parts(self.region.start(self.offset).as_ptr(), self.length) }
@@ -641,6 +685,24 @@ mod tests {
             unsafe { std::slice::from_raw_parts(first.memory, 3) },
             b"abc"
         );
+    }
+
+    /// Checks protocol HS14.
+    #[test]
+    fn a_later_burst_registers_no_memory_again() {
+        let (pool, registered) = (BufPool::new(0), std::cell::Cell::new(0));
+        pool.keep_bursts(8 * HUGE_PAGE_BYTES);
+        for _burst in 0..2 {
+            for buf in [(); 8].map(|()| pool.allocate(HUGE_PAGE_BYTES)) {
+                let register = |_owner| {
+                    registered.update(|count| count + 1);
+                    Ok::<_, ()>(Arc::new(()))
+                };
+                buf.region().registration(1, register).unwrap();
+            }
+            (0..3).for_each(|_| pool.free_old());
+        }
+        assert_eq!(registered.get(), 8);
     }
 
     #[test]

@@ -3,8 +3,10 @@
 
 use std::{
     alloc::{GlobalAlloc, Layout},
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
+
+use crate::sync::thread_number;
 
 /// What is counted.
 #[derive(Clone, Copy, Debug)]
@@ -24,12 +26,10 @@ struct Shard([AtomicU64; 2]);
 static COUNTS: [Shard; SHARDS] = [const { Shard([const { AtomicU64::new(0) }; 2]) }; SHARDS];
 
 impl Count {
-    #[inline]
+    /// Not inlined, because the crate of the allocator is hardly optimised.
+    #[inline(never)]
     pub(crate) fn add(self) {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        // It needs neither an allocation nor a destructor, so an allocator can use it.
-        thread_local! { static SHARD: usize = THREADS.fetch_add(1, Relaxed) % SHARDS; }
-        SHARD.with(|shard| COUNTS[shard % SHARDS].0[self as usize].fetch_add(1, Relaxed));
+        COUNTS[thread_number() % SHARDS].0[self as usize].fetch_add(1, Relaxed);
     }
 
     pub(crate) fn total(self) -> u64 {

@@ -12,12 +12,15 @@
     reason = "this is the only module that uses the real clock, randomness and threads"
 )]
 
+mod boxed;
+mod coarse_timer;
 mod first_poll;
 mod io_threads;
 mod line_limit;
 mod mistake;
 mod polling;
 mod runtime;
+mod timeout;
 
 use std::{
     any::Any,
@@ -39,12 +42,15 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 pub use tokio::time::Instant;
 
+use self::timeout::Limit;
 pub use self::{
-    io_threads::{IoThreads, PerThread},
+    boxed::pin_with,
+    io_threads::{IoThreads, PerThread, is_io_thread},
     line_limit::{LineDecision, LineLimit},
     mistake::Mistake,
     polling::Polling,
     runtime::{THREADS_VARIABLE, start_runtime, try_threads},
+    timeout::Timeout,
 };
 use crate::{counts::Count, sync::Mutex};
 
@@ -345,34 +351,25 @@ impl Env {
         tokio::time::sleep_until(self.runtime_time(deadline)).await;
     }
 
-    /// Runs `future` for at most `limit`.
-    ///
-    /// # Errors
-    /// `Elapsed` when the limit is reached. The future is dropped then.
-    pub async fn timeout<F: Future>(
-        &self,
-        limit: Duration,
-        future: F,
-    ) -> Result<F::Output, Elapsed> {
+    /// Runs `future` for at most `limit`. The result is `Elapsed` when the limit is reached.
+    pub fn timeout<F: Future>(&self, limit: Duration, future: F) -> Timeout<F> {
         let limit = self.drift.map_or(limit, |drift| drift.world_time(limit));
-        Count::ClockReadings.add();
-        tokio::time::timeout(limit, future)
-            .await
-            .map_err(|_| Elapsed)
+        Timeout::new(Limit::After(limit), self.is_real(), future)
     }
 
-    /// Runs `future` until `deadline`.
-    ///
-    /// # Errors
-    /// `Elapsed` when the deadline passes. The future is dropped then.
-    pub async fn timeout_at<F: Future>(
-        &self,
-        deadline: Instant,
-        future: F,
-    ) -> Result<F::Output, Elapsed> {
-        tokio::time::timeout_at(self.runtime_time(deadline), future)
-            .await
-            .map_err(|_| Elapsed)
+    /// Runs `future` until `deadline`. The result is `Elapsed` when the deadline passes.
+    pub fn timeout_at<F: Future>(&self, deadline: Instant, future: F) -> Timeout<F> {
+        Timeout::new(
+            Limit::At(self.runtime_time(deadline)),
+            self.is_real(),
+            future,
+        )
+    }
+
+    /// A repeatable environment must not depend on other threads, or on what its thread did before.
+    #[inline]
+    fn is_real(&self) -> bool {
+        matches!(self.shared.wall, WallClock::System)
     }
 
     /// Starts a task on the shared runtime. `name` describes its purpose in logs and debuggers.
@@ -405,15 +402,16 @@ impl Env {
     /// The first part must not take long, because this thread probably has other work to do. The
     /// task must wait for a time, such as its deadline, whenever it waits. Otherwise the end of the
     /// runtime does not drop it.
-    pub fn start_here<F>(&self, name: &'static str, future: F)
+    pub fn start_here<F>(&self, name: &'static str, make: impl FnOnce() -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        let future = pin_with(make);
         if self.shared.not_begun.load(Ordering::SeqCst) > 0 {
-            drop(self.start(name, Box::pin(future)));
+            drop(self.start(name, future));
         } else {
             tracing::trace!(task = name, "start here");
-            first_poll::run(Box::pin(future));
+            first_poll::run(future);
         }
     }
 
@@ -424,7 +422,15 @@ impl Env {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        if let Err(future) = first_poll::run_next(Box::pin(future)) {
+        self.spawn_detached_with(name, || future);
+    }
+
+    /// Like `spawn_detached`, and builds the future on the heap (`pin_with`).
+    pub fn spawn_detached_with<F>(&self, name: &'static str, make: impl FnOnce() -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        if let Err(future) = first_poll::run_next(pin_with(make)) {
             drop(self.start(name, future));
         }
     }
@@ -434,7 +440,7 @@ impl Env {
     pub fn finish_anyway<T: Send + 'static>(
         &self,
         name: &'static str,
-        work: impl Future<Output = T> + Send + 'static,
+        work: Boxed<T>,
     ) -> impl Future<Output = T> {
         struct Rest<'a, T: Send + 'static>(&'a Env, &'static str, Option<Boxed<T>>);
         impl<T: Send> Drop for Rest<'_, T> {
@@ -446,7 +452,7 @@ impl Env {
                 }
             }
         }
-        let mut rest = Rest(self, name, Some(Box::pin(work) as Boxed<T>));
+        let mut rest = Rest(self, name, Some(work));
         std::future::poll_fn(move |context| {
             let mut work = rest.2.take().expect("a future is not polled after its end");
             let polled = work.as_mut().poll(context);
@@ -504,7 +510,7 @@ impl Env {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        if matches!(self.shared.wall, WallClock::Simulated { .. }) {
+        if !self.is_real() {
             tokio::task::yield_now().await;
             return work();
         }
@@ -544,7 +550,7 @@ impl Env {
     /// A random number that other processes cannot guess, not even from other random numbers of
     /// this process.
     pub fn secret(&self) -> u128 {
-        if matches!(self.shared.wall, WallClock::Simulated { .. }) {
+        if !self.is_real() {
             return self.random_u128();
         }
         let mut system = seeded_by_system();

@@ -16,6 +16,7 @@
 //! crate.
 
 mod connections;
+pub mod health;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -337,10 +338,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        health::{self, Health},
-        shutdown::Shutdown,
-    };
+    use crate::{http::health::Health, shutdown::Shutdown};
 
     #[tokio::test]
     async fn idle_connections_are_limited_and_do_not_block_others() {

@@ -11,7 +11,7 @@ pub mod counts;
 pub mod data_dir;
 pub mod descriptors;
 pub mod env;
-pub mod health;
+pub mod host;
 pub mod http;
 pub mod logging;
 pub mod metrics;

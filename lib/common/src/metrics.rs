@@ -4,12 +4,21 @@
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
-use crate::{counts::Count, sync::Mutex};
+use crate::{
+    counts::Count,
+    sync::{Mutex, census},
+};
 
 /// Calls of the allocator that have returned memory.
 const ALLOCATIONS: &str = "process_allocations_total";
 /// Readings of the clock, without those of the runtime.
 const CLOCK_READINGS: &str = "process_clock_readings_total";
+/// How often locks of each type were taken since the metrics were last read. Only with
+/// `PENSTOCK_COUNT_LOCKS=1`.
+const LOCKS_TAKEN: &str = "process_locks_taken";
+/// How often the busiest shared lock of each type was taken since the metrics were last read. Only
+/// with `PENSTOCK_COUNT_LOCKS=1`.
+const BUSIEST_LOCK_TAKEN: &str = "process_busiest_lock_taken";
 
 /// Without buckets the exporter makes summaries. They took 15 MB of each process, and cannot be
 /// added up across nodes.
@@ -25,6 +34,7 @@ static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
 /// # Panics
 /// When another recorder was installed before, which is a bug in the start-up order.
 pub fn install() -> PrometheusHandle {
+    census::start();
     let mut installed = INSTALLED.lock();
     installed
         .get_or_insert_with(|| {
@@ -54,4 +64,8 @@ pub fn disable() {
 pub(crate) fn collect() {
     ::metrics::counter!(ALLOCATIONS).absolute(Count::Allocations.total());
     ::metrics::counter!(CLOCK_READINGS).absolute(Count::ClockReadings.total());
+    for (name, taken) in census::take() {
+        ::metrics::gauge!(LOCKS_TAKEN, "type" => name).set(taken.all as f64);
+        ::metrics::gauge!(BUSIEST_LOCK_TAKEN, "type" => name).set(taken.busiest as f64);
+    }
 }

@@ -12,8 +12,16 @@ use std::{
 
 pub use parking_lot::{RecursiveRwLock, RwLockReadGuard, WaitTimeoutResult};
 
+pub(crate) use self::sharded::thread_number;
+pub use self::{
+    sharded::{SHARDS, Sharded},
+    skippable::{Idle, Skippable, SkippableGuard},
+};
 use crate::panics;
 
+pub(crate) mod census;
+mod sharded;
+mod skippable;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +41,7 @@ impl<T> Mutex<T> {
     /// Blocks until this thread has the lock.
     #[inline]
     pub fn lock(&self) -> MutexGuard<'_, T> {
+        census::note::<T>(self);
         ExclusiveGuard::new(self.0.lock())
     }
 
@@ -68,12 +77,14 @@ impl<T> RwLock<T> {
     /// Blocks while a writer has the lock or waits for it.
     #[inline]
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
+        census::note::<T>(self);
         self.0.read()
     }
 
     /// Blocks until only this thread has the lock.
     #[inline]
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
+        census::note::<T>(self);
         ExclusiveGuard::new(self.0.write())
     }
 }

@@ -11,28 +11,29 @@
 //! writes to its disk and forwards an update at the same time. So their times can add up to more
 //! than the total.
 //!
-//! A request that is not slow costs only a timer and a few reads of the clock. Nothing is formatted
-//! for it, and the memory for its steps is reused.
+//! A request that is not slow costs a few reads of the clock, and a timer if it has to wait.
+//! Nothing is formatted for it, and the memory for its steps is reused.
 
 mod watched;
 
 use std::{
     fmt,
+    future::poll_fn,
     pin::{Pin, pin},
     str::FromStr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    task::{self, Poll},
     time::Duration,
 };
 
 use self::watched::{STEP_MIN, Watched};
 use crate::env::{Env, Instant};
 
-tokio::task_local! {
-    static CONTEXT: Context;
-}
+// It refers to the context during each poll. A value of tokio's `task_local` would be moved twice.
+scoped_tls::scoped_thread_local!(static CONTEXT: Context);
 
 /// See `set_limit`.
 static LIMIT_MS: AtomicU64 = AtomicU64::new(1000);
@@ -159,15 +160,35 @@ struct Context {
     watched: Option<Watched>,
 }
 
+impl Context {
+    fn poll<F: Future + ?Sized>(
+        &self,
+        work: Pin<&mut F>,
+        task: &mut task::Context<'_>,
+    ) -> Poll<F::Output> {
+        CONTEXT.set(self, || work.poll(task))
+    }
+
+    /// Runs work that is not watched.
+    async fn run<T>(id: Option<TraceId>, mut work: Work<'_, T>) -> T {
+        poll_fn(|task| Self { id, watched: None }.poll(work.as_mut(), task)).await
+    }
+
+    /// `None` outside of a request.
+    fn with<T>(look: impl FnOnce(&Self) -> T) -> Option<T> {
+        CONTEXT.is_set().then(|| CONTEXT.with(look))
+    }
+}
+
 /// Runs a request and logs it when it is slow.
 pub async fn watch<T>(env: &Env, request: Request, mut work: Work<'_, T>) -> T {
     let limit = Duration::from_millis(LIMIT_MS.load(Ordering::Relaxed));
     let slow_at = request.started + limit;
-    let context = Context {
+    let mut context = Context {
         id: Some(request.id),
         watched: Some(Watched::new(env, request, slow_at)),
     };
-    let watched = async move {
+    let mut watched = pin!(async move {
         let done = match env.timeout_at(slow_at, &mut work).await {
             Ok(done) => done,
             Err(_) => {
@@ -177,8 +198,10 @@ pub async fn watch<T>(env: &Env, request: Request, mut work: Work<'_, T>) -> T {
         };
         in_watched(Watched::end);
         done
-    };
-    CONTEXT.scope(context, watched).await
+    });
+    // A shared reference could not be sent to another thread.
+    let context = &mut context;
+    poll_fn(move |task| context.poll(watched.as_mut(), task)).await
 }
 
 /// Runs `work` as part of the current request. If there is none, `work` counts as a request of its
@@ -192,20 +215,12 @@ pub async fn enter<T>(env: &Env, operation: &'static str, work: Work<'_, T>) -> 
 
 /// Runs work that belongs to a request of another task, which logs it when it is slow.
 pub async fn carry<T>(id: TraceId, work: Work<'_, T>) -> T {
-    let context = Context {
-        id: Some(id),
-        watched: None,
-    };
-    CONTEXT.scope(context, work).await
+    Context::run(Some(id), work).await
 }
 
 /// Runs a call that waits intentionally, such as a long poll. It has no id and is not logged.
 pub async fn untraced<T>(work: Work<'_, T>) -> T {
-    let context = Context {
-        id: None,
-        watched: None,
-    };
-    CONTEXT.scope(context, work).await
+    Context::run(None, work).await
 }
 
 /// Runs one request that carries parts of others, with one element of `ids` for each part. When all
@@ -241,11 +256,10 @@ pub enum Current {
 
 /// Which request the current task works on.
 pub fn current() -> Current {
-    let id = CONTEXT.try_with(|context| context.id);
-    match id {
-        Err(_) => Current::None,
-        Ok(None) => Current::Untraced,
-        Ok(Some(id)) => Current::Request(id),
+    match Context::with(|context| context.id) {
+        None => Current::None,
+        Some(None) => Current::Untraced,
+        Some(Some(id)) => Current::Request(id),
     }
 }
 
@@ -265,21 +279,30 @@ pub struct StepGuard(Option<usize>);
 /// Begins a step of the current request, such as waiting for a lock. When steps of one name
 /// overlap, the time counts once, and the log shows the subject of the first of them.
 pub fn step(name: &'static str, subject: Subject) -> StepGuard {
-    let begun = CONTEXT.try_with(|context| {
+    let begun = Context::with(|context| {
         let watched = context.watched.as_ref()?;
         watched.begin_step(name, subject, watched.now())
     });
-    StepGuard(begun.ok().flatten())
+    StepGuard(begun.flatten())
 }
 
 /// Runs `work` as a step that begins when it first has to wait. Work that does not wait costs no
 /// reading of the clock.
-pub async fn waiting<T>(name: &'static str, mut work: Work<'_, T>) -> T {
+pub async fn waiting<T>(name: &'static str, work: Work<'_, T>) -> T {
+    waiting_for(name, || Subject::None, work).await
+}
+
+/// Like `waiting`, for a step with a subject.
+pub async fn waiting_for<T>(
+    name: &'static str,
+    subject: impl Fn() -> Subject + Send,
+    mut work: Work<'_, T>,
+) -> T {
     let mut begun = None;
-    std::future::poll_fn(|cx| {
+    poll_fn(move |cx| {
         let polled = work.as_mut().poll(cx);
         if polled.is_pending() && begun.is_none() {
-            begun = Some(step(name, Subject::None));
+            begun = Some(step(name, subject()));
         }
         polled
     })
@@ -339,9 +362,7 @@ pub fn also_for(ids: impl Iterator<Item = TraceId>) {
 
 fn in_watched(act: impl FnOnce(&Watched)) {
     // Outside of a request there is nothing to record.
-    let _outside = CONTEXT
-        .try_with(|context| context.watched.as_ref().map(act))
-        .is_err();
+    Context::with(|context| context.watched.as_ref().map(act));
 }
 
 #[cfg(test)]

@@ -162,7 +162,7 @@ fn start_request<S: Sender>(sender: &Arc<S>, node: NodeId) {
     sender
         .lanes()
         .0
-        .spawn_detached(S::TASK, request(sender.clone(), node));
+        .spawn_detached_with(S::TASK, || request(sender.clone(), node));
 }
 
 async fn request<S: Sender>(sender: Arc<S>, node: NodeId) {
@@ -176,8 +176,8 @@ async fn request<S: Sender>(sender: Arc<S>, node: NodeId) {
     }
     if !entries.is_empty() {
         let mut ids: Vec<_> = entries.iter().filter_map(Entry::trace).collect();
-        let sent = sender.send(node, entries);
-        trace::carry_all(env, S::TASK, &mut ids, pin!(sent)).await;
+        let sent = pin!(sender.send(node, entries));
+        trace::carry_all(env, S::TASK, &mut ids, sent).await;
     }
     lanes.lock().end(node);
 }
@@ -254,13 +254,12 @@ impl<P: Entry> Lane<P> {
             if next.is_wanted() {
                 let fits = taken.first().is_none_or(|first: &P| {
                     let (one, other) = (first.until(), next.until());
-                    let apart = one.max(other) - one.min(other);
                     taken.len() < ENTRIES_MAX
                         && !first.is_alone()
                         && !next.is_alone()
                         && next.goes_with(first)
                         && bytes + next.bytes() <= P::TOGETHER_MAX
-                        && apart <= DEADLINE_SLACK
+                        && (one == other || one.max(other) - one.min(other) <= DEADLINE_SLACK)
                 });
                 if !fits {
                     break;

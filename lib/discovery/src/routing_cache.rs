@@ -13,7 +13,7 @@ use std::{
 
 use common::{
     backoff::Backoff,
-    env::{Env, Instant, Task},
+    env::{Env, Instant, PerThread, Task},
     shutdown::ShutdownSignal,
     sync::Mutex,
     trace,
@@ -24,7 +24,8 @@ use types::{
     node::{Node, NodeKind, NodeStatus},
     routing::{MapDigest, RoutingInfo},
     rpc::mgmtd::{
-        FollowRouting, FollowRoutingRequest, RoutingNews, WatchRouting, WatchRoutingRequest,
+        FollowRouting, FollowRoutingRequest, GetLevel, RoutingNews, WatchRouting,
+        WatchRoutingRequest,
     },
     status::{Status, StatusCode},
     version::RoutingVersion,
@@ -45,20 +46,29 @@ const SOON: Duration = Duration::from_millis(50);
 const SILENCE: Duration = Duration::from_secs(1);
 /// How long the manager may take to answer a request that is no long poll.
 const ASK_LIMIT: Duration = Duration::from_millis(500);
+/// While the level of the cluster is too low, it is asked for at this interval.
+const LEVEL_PAUSE: Duration = Duration::from_secs(5);
 
 /// The newest routing map of this process. It never goes back to an older version. Cheap to clone;
 /// clones share the map.
 #[derive(Clone, Debug)]
 pub struct RoutingCache(Arc<MapWatch>);
 
+/// The map that a receiver has seen last. It does not keep an old map in memory.
+type Seen = (watch::Receiver<Arc<RoutingInfo>>, Weak<RoutingInfo>);
+
 #[derive(Debug)]
 struct MapWatch {
     env: Env,
     mgmtd: Option<MgmtdClient>,
     map: watch::Sender<Arc<RoutingInfo>>,
+    /// So I/O threads do not share the lock of `map` (protocol BA9).
+    seen: PerThread<Mutex<Seen>>,
     /// When the last answered request was sent. Locked during a request, so that many callers send
     /// only one.
     asking: tokio::sync::Mutex<Option<Instant>>,
+    /// The highest level that the managers have named, and when they were last asked for it.
+    level: tokio::sync::Mutex<(u16, Option<Instant>)>,
     follower: Option<Follower>,
     /// Why the managers have refused the last poll.
     refusal: Mutex<Option<String>>,
@@ -131,7 +141,9 @@ impl RoutingCache {
             mgmtd,
             map: watch::Sender::new(Arc::default()),
             asking: tokio::sync::Mutex::new(None),
+            level: tokio::sync::Mutex::default(),
             follower,
+            seen: PerThread::default(),
             refusal: Mutex::default(),
             oldest_waits: Mutex::default(),
         }))
@@ -175,7 +187,22 @@ impl RoutingCache {
 
     /// The newest map. Its version is 0 until the first one has arrived.
     pub fn current(&self) -> Arc<RoutingInfo> {
-        self.0.map.borrow().clone()
+        let Some(seen) = self
+            .0
+            .seen
+            .get(|| Mutex::new((self.subscribe(), Weak::new())))
+        else {
+            return self.0.map.borrow().clone();
+        };
+        let (maps, last) = &mut *seen.lock();
+        let known = last
+            .upgrade()
+            .filter(|_| matches!(maps.has_changed(), Ok(false)));
+        known.unwrap_or_else(|| {
+            let map = maps.borrow_and_update().clone();
+            *last = Arc::downgrade(&map);
+            map
+        })
     }
 
     /// Why the managers do not give this process their map, if they answer.
@@ -219,6 +246,23 @@ impl RoutingCache {
                 mgmtd.join_cluster(cluster);
             }
         }
+    }
+
+    /// Whether the cluster is known to have this level or a higher one (protocol OP21).
+    pub async fn has_level(&self, wanted: u16) -> bool {
+        let (env, (level, asked)) = (&self.0.env, &mut *self.0.level.lock().await);
+        if *level < wanted
+            && asked.is_none_or(|it| it + LEVEL_PAUSE <= env.now())
+            && let Some(mgmtd) = &self.0.mgmtd
+        {
+            let deadline = *asked.insert(env.now()) + ASK_LIMIT;
+            // A manager of 0.3.0 does not know the request.
+            *level = mgmtd
+                .call::<GetLevel>(&(), deadline)
+                .await
+                .unwrap_or(*level);
+        }
+        *level >= wanted
     }
 
     /// Asks for a map newer than `newer_than` and waits for it until `deadline`. Returns the newest

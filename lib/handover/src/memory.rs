@@ -20,7 +20,7 @@ use std::{
     },
 };
 
-use common::sync::Mutex;
+use common::sync::{Mutex, Sharded};
 use mapping::Mapping;
 use rustix::{
     fs::{FallocateFlags, MemfdFlags, fallocate, fstat, ftruncate, memfd_create},
@@ -40,6 +40,10 @@ const SMALLEST: usize = 128;
 const SIZES: usize = 12;
 /// The most unused records of a whole block that keep their memory.
 const WARM_BLOCKS: usize = 8;
+/// Each thread keeps free records of the smallest sizes, so that requests share no lock.
+const OWN_SIZES: usize = 4;
+/// It takes and returns so many of them at once.
+const OWN_RECORDS: usize = 128;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PENSHAND");
 const MAGIC_AT: usize = 0;
@@ -83,6 +87,7 @@ pub(crate) struct Memory {
     file: OwnedFd,
     map: Mapping,
     free: [Mutex<Vec<usize>>; SIZES + 1],
+    own: Sharded<Mutex<[Vec<usize>; OWN_SIZES]>>,
     /// Free records of a whole block without memory.
     cold: Mutex<Vec<usize>>,
     /// The first block that was never used.
@@ -152,6 +157,7 @@ impl Memory {
             file,
             map,
             free: Default::default(),
+            own: Sharded::default(),
             cold: Mutex::default(),
             next_block: Mutex::new(1),
         })
@@ -212,6 +218,17 @@ impl Memory {
         let needed = length + CONTENT;
         let size = (0..=SIZES).find(|size| bytes_of(*size) >= needed);
         let size = size.ok_or(io::ErrorKind::OutOfMemory)?;
+        if size < OWN_SIZES {
+            let own = &mut self.own.of_thread().lock()[size];
+            if own.is_empty() {
+                let mut free = self.free[size].lock();
+                let left = free.len().saturating_sub(OWN_RECORDS);
+                own.extend(free.drain(left..));
+            }
+            if let Some(at) = own.pop() {
+                return Ok(Slot { at, size });
+            }
+        }
         if let Some(at) = self.free[size].lock().pop() {
             return Ok(Slot { at, size });
         }
@@ -270,6 +287,14 @@ impl Memory {
     /// Makes a record invalid and its place free.
     pub(crate) fn remove(&self, slot: Slot) {
         self.word(slot.at + STATE).store(FREE, Ordering::Release);
+        if slot.size < OWN_SIZES {
+            let own = &mut self.own.of_thread().lock()[slot.size];
+            own.push(slot.at);
+            if own.len() >= 2 * OWN_RECORDS {
+                self.free[slot.size].lock().extend(own.drain(..OWN_RECORDS));
+            }
+            return;
+        }
         let mut free = self.free[slot.size].lock();
         if slot.size < SIZES || free.len() < WARM_BLOCKS {
             return free.push(slot.at);
@@ -332,6 +357,7 @@ fn slots(block: usize, size: usize) -> impl Iterator<Item = Slot> {
 pub struct Area {
     memory: Arc<Memory>,
     slot: Slot,
+    length: usize,
 }
 
 impl Area {
@@ -346,6 +372,7 @@ impl Area {
         let mut area = Self {
             memory: memory.clone(),
             slot,
+            length,
         };
         // The kernel could not write a request to missing pages if the process was killed at that
         // moment.
@@ -355,27 +382,24 @@ impl Area {
         }
         Ok(area)
     }
-
-    fn length(&self) -> usize {
-        let length = self.memory.long(self.slot.at + LENGTH);
-        usize::try_from(length.load(Ordering::Relaxed)).unwrap_or_default()
-    }
 }
 
 impl Deref for Area {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         let start = self.memory.map.base().as_ptr();
         // SAFETY: the area is inside of the mapping and completely initialized. Only its owner
         // refers to it.
-        unsafe { slice::from_raw_parts(start.add(self.slot.at + CONTENT), self.length()) }
+        unsafe { slice::from_raw_parts(start.add(self.slot.at + CONTENT), self.length) }
     }
 }
 
 impl DerefMut for Area {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
-        let (start, length) = (self.memory.map.base().as_ptr(), self.length());
+        let (start, length) = (self.memory.map.base().as_ptr(), self.length);
         // SAFETY: as above, and `&mut self` makes the access exclusive.
         unsafe { slice::from_raw_parts_mut(start.add(self.slot.at + CONTENT), length) }
     }

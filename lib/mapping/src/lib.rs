@@ -223,6 +223,7 @@ impl Mapping {
     }
 
     /// The number at `offset`, which must be inside of the memory and a multiple of 4.
+    #[inline]
     pub fn word(&self, offset: usize) -> &AtomicU32 {
         assert!(offset + 4 <= self.size && offset.is_multiple_of(4));
         // SAFETY: the number is inside of the mapping, which is aligned to pages and lives as long
@@ -231,6 +232,7 @@ impl Mapping {
     }
 
     /// The number at `offset`, which must be inside of the memory and a multiple of 8.
+    #[inline]
     pub fn long_word(&self, offset: usize) -> &AtomicU64 {
         assert!(offset + 8 <= self.size && offset.is_multiple_of(8));
         // SAFETY: as in `word`. The two functions are never used for the same offset.

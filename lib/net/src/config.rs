@@ -71,6 +71,16 @@ impl Default for NetConfig {
 }
 
 impl NetConfig {
+    /// The defaults, with more connections for bulk data on a large host. One task reads each of
+    /// them, so one carries only a few GB/s (protocol HS8).
+    pub fn for_this_host() -> Self {
+        let (defaults, size) = (Self::default(), common::host::size());
+        Self {
+            bulk_connections: defaults.bulk_connections.max(size.try_into().unwrap_or(0)),
+            ..defaults
+        }
+    }
+
     pub(crate) fn stall(&self) -> Duration {
         Duration::from_millis(self.stall_ms_max)
     }

@@ -20,6 +20,7 @@ use common::{
     shutdown::Shutdown,
     trace::TraceId,
 };
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use types::{
     rpc::Service,
@@ -33,6 +34,7 @@ use crate::{
     config::NetConfig,
     frame::Position,
     protection::{Identified, Protection},
+    soon::Soon,
     transport::{PushPermit, rdma::Rdma},
 };
 
@@ -277,7 +279,7 @@ impl RawReply {
 pub(crate) trait Connection: Send + Sync {
     /// Sends a request and waits for its reply. Returns by the deadline. The future may be dropped
     /// at any time. The reply returns a destination only when nothing can write to it any more.
-    async fn call(&self, request: Outgoing) -> RawReply;
+    fn call(&self, request: Outgoing) -> BoxFuture<'_, RawReply>;
     /// How a call can use the memory of a program. `None` if it needs a buffer.
     async fn route(&self, program: &OfProgram) -> Option<Route>;
     /// Whether another connection may use a better transport. Calls use this one until there is
@@ -303,14 +305,16 @@ pub(crate) trait Connection: Send + Sync {
 /// The server's access to the buffers of a request.
 #[async_trait]
 pub(crate) trait BulkAccess: Send + Sync {
-    fn source_length(&self, index: usize) -> Option<usize>;
     fn destination_length(&self, index: usize) -> Option<usize>;
-    /// The caller has checked the index.
-    async fn pull(&self, index: usize) -> Result<SharedBuf, Status>;
+    fn source(&self, index: usize) -> Option<&SharedBuf>;
     /// Waits until this many bytes may be sent to the client, at most until the request's deadline.
-    async fn permit_push(&self, bytes: usize) -> Result<PushPermit, Status>;
+    fn permit_push(&self, bytes: usize) -> Soon<'_, Result<PushPermit, Status>>;
     /// The caller has checked indices and ranges, and that there is at least one push.
-    async fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Result<(), Status>;
+    fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Soon<'_, Result<(), Status>>;
+    /// False if `lend` returns `None` for all destinations.
+    fn may_lend(&self) -> bool {
+        false
+    }
     /// A part of a destination into which a device can write directly; `None` when the transport
     /// cannot do that. The caller has checked index and range.
     fn lend(&self, _index: usize, _offset: usize, _length: usize) -> Option<ForeignBuf> {
@@ -322,11 +326,10 @@ pub(crate) trait BulkAccess: Send + Sync {
 }
 
 /// Sends the reply of a request.
-#[async_trait]
 pub(crate) trait ReplyTo: Send {
-    async fn reply(self: Box<Self>, result: Result<Vec<u8>, Status>);
+    fn reply(&mut self, result: Result<Vec<u8>, Status>) -> Soon<'_, ()>;
     /// Ends a request whose caller no longer waits. The transport may still hold its buffers.
-    async fn end(self: Box<Self>);
+    fn end(&mut self) -> Soon<'_, ()>;
 }
 
 /// A request as a transport hands it to the server.

@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use common::{
     buf::{BufPool, ProgramBuf, RegisteredBuf},
-    env::{Env, Instant},
+    env::{Env, Instant, pin_with},
     shutdown::ShutdownSignal,
     sync::Mutex,
     trace::{self, Subject},
@@ -461,7 +461,7 @@ impl Endpoint {
         address: &'a str,
         outgoing: Outgoing,
     ) -> BoxFuture<'a, RawReply> {
-        Box::pin(async move {
+        pin_with(|| async move {
             let name = outgoing.name;
             trace::enter(&self.0.env, name, pin!(self.send(address, outgoing))).await
         })
@@ -478,7 +478,7 @@ impl Endpoint {
             usize::MAX
         };
         let reply = if peer.has_several_paths {
-            Box::pin(self.send_on_any_path(address, longest, outgoing)).await
+            pin_with(|| self.send_on_any_path(address, longest, outgoing)).await
         } else {
             match self.0.pool.get(&peer, longest, outgoing.deadline).await {
                 Ok(connection) => self.send_on(&*connection, outgoing).await,

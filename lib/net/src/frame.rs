@@ -8,7 +8,7 @@
 //! header before `Header::check` has compared it with the limits.
 
 use bytes::Bytes;
-use crc32c::{crc32c, crc32c_append};
+use crc32c::crc32c;
 
 use crate::{buf::RemoteBuf, config::NetConfig};
 
@@ -43,6 +43,9 @@ pub(crate) const FLAG_WATCHED: u16 = 16;
 /// Set on a Progress frame of a server that reads nothing, because it has too many requests.
 pub(crate) const FLAG_PAUSED: u16 = 32;
 
+/// Set on a Request whose caller accepts a Push for several destinations. Those of 0.3.0 do not.
+pub(crate) const FLAG_JOINS_PUSHES: u16 = 64;
+
 /// The longest reason in a Goodbye.
 pub(crate) const GOODBYE_BYTES_MAX: usize = 256;
 
@@ -56,7 +59,8 @@ pub(crate) enum Kind {
     Request = 2,
     /// Server to client: the result.
     Reply = 3,
-    /// Server to client: bytes for a destination of a request.
+    /// Server to client: bytes for a destination of a request. If it has sources, each one is for
+    /// the start of the destination whose index is its key.
     Push = 4,
     /// No new requests on this connection; the body says why.
     Goodbye = 5,
@@ -230,8 +234,7 @@ impl Header {
             Kind::Request | Kind::Reply | Kind::Results => u64::from(limits.body_bytes_max),
         };
         let (payload_max, buffers_max) = match self.kind {
-            Kind::Request => (limits.payload_bytes_max, limits.buffers_max),
-            Kind::Push => (limits.payload_bytes_max, 0),
+            Kind::Request | Kind::Push => (limits.payload_bytes_max, limits.buffers_max),
             Kind::Results => (0, limits.buffers_max),
             Kind::Hello | Kind::Reply | Kind::Goodbye | Kind::Progress => (0, 0),
         };
@@ -261,7 +264,7 @@ fn take<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     taken
 }
 
-/// The buffers that a Request or Results frame names.
+/// The buffers that a frame names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BulkTable {
     pub(crate) sources: Vec<RemoteBuf>,
@@ -342,7 +345,8 @@ pub(crate) fn append_table(
 
 /// The checksum of a body and its table for the header.
 pub(crate) fn body_checksum(body: &[u8]) -> u32 {
-    crc32c_append(0, body)
+    // Pushes have no body, and the library needs 100 instructions to find that out.
+    if body.is_empty() { 0 } else { crc32c(body) }
 }
 
 /// Bytes of a Hello's body without a meeting.
@@ -419,6 +423,10 @@ pub(crate) struct RdmaAddress {
     pub(crate) messages: u8,
     /// From a client: which of its addresses the server is to use. From a server: how many it has.
     pub(crate) choice: u8,
+    /// From a client: which of its equally good ports the server is to use. It has 7 bits.
+    pub(crate) rotation: u8,
+    /// See `Port::needs_global_header`.
+    pub(crate) needs_global_header: bool,
     /// Both sides use that of the server.
     pub(crate) class: RdmaClass,
 }
@@ -443,10 +451,11 @@ impl RdmaAddress {
         bytes[24..26].copy_from_slice(&self.lid.to_le_bytes());
         bytes[26..30].copy_from_slice(&[self.mtu, self.protocol, self.reads, self.messages]);
         bytes[30..32].copy_from_slice(&self.class.partition_key.to_le_bytes());
-        bytes[32..35].copy_from_slice(&[
+        bytes[32..36].copy_from_slice(&[
             self.class.traffic_class,
             self.class.service_level,
             self.choice,
+            self.rotation << 1 | u8::from(self.needs_global_header),
         ]);
         bytes
     }
@@ -456,9 +465,11 @@ impl RdmaAddress {
             return None;
         }
         let [mtu, protocol, reads, messages] = take(bytes, 26);
-        let [traffic_class, service_level, choice] = take(bytes, 32);
+        let [traffic_class, service_level, choice, last] = take(bytes, 32);
         Some(Self {
             choice,
+            rotation: last >> 1,
+            needs_global_header: last & 1 == 1,
             class: RdmaClass {
                 traffic_class,
                 service_level,

@@ -28,6 +28,7 @@ mod metrics;
 mod paths;
 mod pool;
 mod rpc;
+mod soon;
 mod transport;
 
 pub use async_trait::async_trait;

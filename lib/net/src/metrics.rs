@@ -1,8 +1,11 @@
 //! The names of this crate's metrics, and the only functions that record them.
+//!
+//! Those that each request changes are looked up once.
 
-use std::{cell::RefCell, collections::BTreeMap, sync::LazyLock, time::Duration};
+use std::{cell::RefCell, ptr, sync::LazyLock, time::Duration};
 
 use ::metrics::{Counter, Histogram, counter, gauge, histogram};
+use rustc_hash::FxHashMap;
 
 /// Requests answered by a server, by method and result (`ok` or the name of the status code).
 const REQUESTS: &str = "net_requests_total";
@@ -29,7 +32,8 @@ const PATH_BYTES: &str = "net_path_bytes_total";
 /// Failed checks of such an address.
 const PATH_FAILURES: &str = "net_path_failures_total";
 
-type ByMethodAndCode = BTreeMap<(&'static str, Option<u16>), (Counter, Histogram)>;
+/// A name counts by its address. If it has two, both entries refer to the same metrics.
+type ByMethodAndCode = FxHashMap<(*const str, Option<u16>), (Counter, Histogram)>;
 
 pub(crate) fn request(
     method: &'static str,
@@ -49,7 +53,7 @@ pub(crate) fn request(
     };
     KNOWN.with_borrow_mut(|known| {
         let (requests, seconds) = known
-            .entry((method, code.map(|it| it as u16)))
+            .entry((ptr::from_ref(method), code.map(|it| it as u16)))
             .or_insert_with(look_up);
         requests.increment(1);
         seconds.record(took.as_secs_f64());
@@ -62,12 +66,12 @@ pub(crate) fn call(method: &'static str, code: Option<types::status::StatusCode>
     }
     thread_local! {
         /// As in `request`.
-        static KNOWN: RefCell<BTreeMap<&'static str, Histogram>> = RefCell::default();
+        static KNOWN: RefCell<FxHashMap<*const str, Histogram>> = RefCell::default();
     }
     KNOWN.with_borrow_mut(|known| {
         let look_up = || histogram!(CALL_SECONDS, "method" => method);
         known
-            .entry(method)
+            .entry(ptr::from_ref(method))
             .or_insert_with(look_up)
             .record(took.as_secs_f64());
     });
@@ -82,11 +86,12 @@ pub(crate) fn registered() {
 }
 
 pub(crate) fn pulled(bytes: usize) {
-    counter!(PAYLOAD_BYTES, "direction" => "pulled").increment(bytes as u64);
+    static PULLED: LazyLock<Counter> =
+        LazyLock::new(|| counter!(PAYLOAD_BYTES, "direction" => "pulled"));
+    PULLED.increment(bytes as u64);
 }
 
 pub(crate) fn pushed(bytes: usize) {
-    // Looked up once, because this runs for each part of a read.
     static PUSHED: LazyLock<Counter> =
         LazyLock::new(|| counter!(PAYLOAD_BYTES, "direction" => "pushed"));
     PUSHED.increment(bytes as u64);

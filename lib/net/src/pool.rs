@@ -14,7 +14,6 @@
 //! `reconnect_ms_max`.
 
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -28,6 +27,7 @@ use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
+use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use types::{
     access::{PATH_SEPARATOR, without_key},
@@ -56,7 +56,7 @@ const PEERS_MAX: usize = 4096;
 
 pub(crate) struct Pool {
     shared: Arc<ConnectOptions>,
-    peers: Mutex<BTreeMap<String, Arc<Peer>>>,
+    peers: Mutex<FxHashMap<String, Arc<Peer>>>,
 }
 
 struct ConnectOptions {

@@ -197,6 +197,8 @@ fn provider() -> &'static Arc<CryptoProvider> {
         Arc::new(CryptoProvider {
             // The default is P-384, with which a handshake takes four times as long.
             kx_groups: vec![ring::kx_group::X25519],
+            // It is as strong as that key exchange, and has 10 rounds instead of 14.
+            cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
             ..ring::default_provider()
         })
     };

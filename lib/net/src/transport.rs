@@ -10,9 +10,10 @@
 //! to a buffer arrives before the bytes that it sends afterwards.
 
 use std::{
-    fmt,
-    io::{self, IoSlice},
+    future::poll_fn,
+    io::{self, IoSlice, IoSliceMut},
     ops::Range,
+    task::{Context, Poll},
 };
 
 use async_trait::async_trait;
@@ -21,6 +22,7 @@ use common::{
     env::Env,
 };
 use futures::future::BoxFuture;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{buf::RemoteBuf, frame::Position};
 
@@ -32,21 +34,41 @@ pub(crate) mod tls;
 use self::rdma::RdmaError;
 
 /// The receiving half of a stream.
-#[async_trait]
 pub(crate) trait ReadHalf: Send {
     /// Receives bytes. Returns 0 when the peer has closed the connection.
-    async fn read(&mut self, into: &mut [u8]) -> io::Result<usize>;
+    fn poll_read(&mut self, context: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Whether `land` works.
+    /// Like `poll_read`, for several buffers, which are filled in order. The first is not empty.
+    fn poll_read_vectored(
+        &mut self,
+        context: &mut Context<'_>,
+        into: &mut [IoSliceMut<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_read(context, &mut into[0])
+    }
+
+    /// Whether `poll_land` works.
     fn can_land(&self) -> bool {
         false
     }
 
-    /// Receives bytes into a part of the memory of a program, and removes them from `part`, also if
-    /// the future is dropped. Ends when the part is empty, at the end of the stream, or when the
-    /// memory refuses them. The rest is still in the stream then.
-    async fn land(&mut self, _into: &ProgramBuf, _part: &mut Range<usize>) -> io::Result<()> {
-        Ok(())
+    /// Receives bytes into a part of the memory of a program, and removes them from `part`. Is
+    /// ready when the part is empty, at the end of the stream, or when the memory refuses them. The
+    /// rest is still in the stream then.
+    fn poll_land(
+        &mut self,
+        _context: &mut Context<'_>,
+        _into: &ProgramBuf,
+        _part: &mut Range<usize>,
+    ) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl dyn ReadHalf {
+    /// See `poll_read`.
+    pub(crate) fn read(&mut self, into: &mut [u8]) -> impl Future<Output = io::Result<usize>> {
+        poll_fn(move |context| self.poll_read(context, into))
     }
 }
 
@@ -145,6 +167,11 @@ pub(crate) trait ClientMemory: Send + Sync {
         push_permit: PushPermit,
     ) -> Result<(), MemoryError>;
 
+    /// Starts the writes that wait for further ones. Any message does that too.
+    fn start_writes(&self) -> Result<(), MemoryError> {
+        Ok(())
+    }
+
     /// A part of a destination, for a device of this host that writes to it directly. `None` if no
     /// device can.
     fn part(&self, _buffer: RemoteBuf, _range: Range<usize>) -> Option<ForeignBuf> {
@@ -175,20 +202,16 @@ pub(crate) enum MemoryError {
 
 /// Permission to send a number of bytes to a client. It is given back when the bytes have been
 /// sent, or when it is dropped.
+#[derive(Debug, Default)]
 pub struct PushPermit {
-    _held: Box<dyn Send + Sync>,
+    _held: Permits,
 }
 
-impl fmt::Debug for PushPermit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PushPermit")
-    }
-}
+/// The permits of all limits that some memory counts against.
+pub(crate) type Permits = [Option<OwnedSemaphorePermit>; 3];
 
 impl PushPermit {
-    pub(crate) fn new(held: impl Send + Sync + 'static) -> Self {
-        Self {
-            _held: Box::new(held),
-        }
+    pub(crate) fn new(_held: Permits) -> Self {
+        Self { _held }
     }
 }

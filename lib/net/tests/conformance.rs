@@ -387,7 +387,7 @@ fn router(fixture: &Fixture, endpoint: &Endpoint) -> Router {
         .on::<Measure, _>(async |(), count, incoming| {
             let mut measured = Vec::new();
             for index in 0..count {
-                let data = incoming.pull(BulkIndex(index)).await?;
+                let data = incoming.pull(BulkIndex(index))?;
                 assert_eq!(Some(data.len()), incoming.source_length(BulkIndex(index)));
                 measured.push(Measured {
                     length: data.len() as u64,

@@ -1,10 +1,13 @@
 //! Shares a disk or a server among users, and the share of a user among its clients (protocol FA1
 //! to FA3).
 //!
-//! While one user is alone, nothing waits here and no clock is read. Otherwise the work under way
-//! is limited to what has lately been completed within the horizon. The rest waits, and goes in the
-//! order of start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM 1996). A user without work
-//! under way never waits, so no user can stop another one.
+//! While one user is alone and its reads end soon, nothing waits here. Otherwise the work under way
+//! is limited to what has lately been completed within the horizon, because no share reaches the
+//! queue of a device. The rest waits, and goes in the order of start-time fair queueing (Goyal, Vin
+//! and Cheng, SIGCOMM 1996). A user without work under way never waits, so no user can stop another
+//! one. `pace` helps where a short queue does not.
+
+mod pace;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,10 +18,16 @@ use common::{
 use tokio::sync::oneshot;
 use types::{id::ClientId, user::Sharer};
 
+use self::pace::{Pace, Speed};
+
 /// What each operation costs besides its bytes.
 pub const OPERATION_COST: u64 = 16 << 10;
-/// The queue stays in force for this long after it has seen two users.
+/// The queue stays in force for this long after it has seen two users or a late read.
 const SHARED_FOR: Duration = Duration::from_secs(10);
+/// A read is late after so many horizons.
+const LATE: u32 = 2;
+/// A user floods the queue if some of its requests have waited in it for this long.
+const FLOODED_AFTER: Duration = Duration::from_secs(5);
 /// The speed is measured over about this much busy time.
 const MEASURED_SECONDS: f64 = 0.3;
 /// Further users of one key share the part of the first, because a client can name any user.
@@ -38,8 +47,8 @@ struct Shares {
     last: Option<Sharer>,
     /// Until when it is shared, and when the speed was last noted.
     shared: Option<(Instant, Instant)>,
-    /// The cost that was lately completed, and the seconds that this has taken.
-    done: (f64, f64),
+    speed: Speed,
+    pace: Pace,
     cost_under_way: u64,
     count_under_way: usize,
     /// What the user had been served who was chosen last.
@@ -53,7 +62,11 @@ struct User {
     key: u128,
     served: u64,
     under_way: usize,
-    waiting: BTreeMap<Position, (u64, oneshot::Sender<()>)>,
+    waiting: BTreeMap<Position, (u64, oneshot::Sender<Start>)>,
+    /// Whether a request is under way that has passed those of other clients.
+    is_passed: bool,
+    /// When `waiting` has last been empty.
+    waits_since: Option<Instant>,
     /// Where the next request of each client starts, if that is behind the first place.
     clients: BTreeMap<ClientId, u64>,
 }
@@ -61,14 +74,29 @@ struct User {
 /// The virtual start time among the requests of one user, and a number of its own.
 type Position = (u64, u64);
 
+/// When a request that has waited may begin. `None` stands for now.
+type Start = Option<Instant>;
+
+/// What happens to a request that arrives.
+enum Arrival {
+    Begins,
+    /// It begins before the waiting requests of its user's other clients.
+    Passes,
+    Waits(Position, oneshot::Receiver<Start>),
+}
+
 /// Work under way, or a place in the queue, until this is dropped.
 #[derive(Debug)]
 pub struct Permit<'a> {
     queue: &'a FairQueue,
     env: &'a Env,
     user: Sharer,
+    client: ClientId,
     cost: u64,
     position: Option<Position>,
+    has_passed: bool,
+    /// When it has arrived, if it is a read.
+    read_at: Option<Instant>,
 }
 
 impl FairQueue {
@@ -81,9 +109,37 @@ impl FairQueue {
         }))
     }
 
-    /// The cost that may be under way. `None` while one user is alone.
+    /// The cost that may be under way. `None` while the queue is not in force.
     pub fn window(&self) -> Option<u64> {
         self.0.lock().window()
+    }
+
+    /// The user with the most waiting requests among those that flood the queue, with its client
+    /// whose requests reach the farthest.
+    pub fn flood(&self, now: Instant) -> Option<(Sharer, ClientId)> {
+        let shares = self.0.lock();
+        let floods = |it: &&User| {
+            !it.waiting.is_empty() && it.waits_since.is_some_and(|it| it + FLOODED_AFTER <= now)
+        };
+        let users = shares.users.iter().filter(floods);
+        let user = users.max_by_key(|it| it.waiting.len())?;
+        let (client, _) = user.clients.iter().max_by_key(|it| it.1)?;
+        Some((user.id, *client))
+    }
+
+    /// Like `enter`, for work whose time shows how much a device has queued. That of a write does
+    /// not, because many writes share a sync, however long it takes.
+    pub async fn enter_read<'a>(
+        &'a self,
+        env: &'a Env,
+        user: Sharer,
+        client: ClientId,
+        cost: u64,
+    ) -> Option<Permit<'a>> {
+        let arrived = env.now();
+        let mut permit = self.enter(env, user, client, cost).await?;
+        permit.read_at = Some(arrived);
+        Some(permit)
     }
 
     /// Waits until work may begin.
@@ -97,20 +153,29 @@ impl FairQueue {
         if user == Sharer::Urgent {
             return None;
         }
-        let (user, waits) = self.0.lock().arrive(env, user, client, cost);
-        let (position, released) = waits.unzip();
+        let (user, arrival) = self.0.lock().arrive(env, user, client, cost);
+        let has_passed = matches!(arrival, Arrival::Passes);
+        let (position, released) = match arrival {
+            Arrival::Waits(position, released) => (Some(position), Some(released)),
+            Arrival::Begins | Arrival::Passes => (None, None),
+        };
         let permit = Permit {
             queue: self,
             env,
             user,
+            client,
             cost,
             position,
+            has_passed,
+            read_at: None,
         };
         if let Some(released) = released {
             let _step = common::trace::step("fair share", common::trace::Subject::None);
-            released
-                .await
-                .expect("the queue keeps the sender while the request waits");
+            let start = released.await;
+            if let Some(start) = start.expect("the queue keeps the sender while the request waits")
+            {
+                Box::pin(env.sleep_until(start)).await;
+            }
         }
         Some(permit)
     }
@@ -136,8 +201,9 @@ impl Shares {
         reason = "an estimate"
     )]
     fn window(&self) -> Option<u64> {
-        self.shared
-            .map(|_| (self.done.0 * self.horizon.as_secs_f64() / self.done.1.max(1e-4)) as u64)
+        self.shared.map(|_| {
+            (self.speed.cost * self.horizon.as_secs_f64() / self.speed.seconds.max(1e-4)) as u64
+        })
     }
 
     fn has_room(&self) -> bool {
@@ -145,24 +211,30 @@ impl Shares {
             || self.window().is_none_or(|it| self.cost_under_way < it)
     }
 
+    /// Whether requests wait. Only then does the device show its full speed.
+    fn has_backlog(&self) -> bool {
+        self.users.iter().any(|it| !it.waiting.is_empty())
+    }
+
     /// Counts the time since the last event if work was under way in it.
-    fn advance(&mut self, env: &Env, has_seen_another: bool) {
-        if !has_seen_another && self.shared.is_none() {
+    fn advance(&mut self, env: &Env, is_crowded: bool) {
+        if !is_crowded && self.shared.is_none() {
             return;
         }
         let now = env.now();
         let (until, noted) = self.shared.unwrap_or((now, now));
         if self.count_under_way > 0 {
             let seconds = now.saturating_duration_since(noted).as_secs_f64();
-            let kept = MEASURED_SECONDS / (MEASURED_SECONDS + seconds);
-            self.done = (self.done.0 * kept, (self.done.1 + seconds) * kept);
+            self.speed.busy_for(seconds, MEASURED_SECONDS);
+            if self.has_backlog() {
+                self.pace.busy_for(seconds, now);
+            }
         }
-        let until = if has_seen_another {
-            now + SHARED_FOR
-        } else {
-            until
-        };
+        let until = if is_crowded { now + SHARED_FOR } else { until };
         self.shared = (now < until).then_some((until, now));
+        if self.shared.is_none() {
+            self.pace = Pace::default();
+        }
     }
 
     fn index_of(&mut self, id: Sharer, key: u128) -> usize {
@@ -181,19 +253,15 @@ impl Shares {
                     served: 0,
                     under_way: 0,
                     waiting: BTreeMap::new(),
+                    is_passed: false,
+                    waits_since: None,
                     clients: BTreeMap::new(),
                 });
                 self.users.len() - 1
             })
     }
 
-    fn arrive(
-        &mut self,
-        env: &Env,
-        id: Sharer,
-        client: ClientId,
-        cost: u64,
-    ) -> (Sharer, Option<(Position, oneshot::Receiver<()>)>) {
+    fn arrive(&mut self, env: &Env, id: Sharer, client: ClientId, cost: u64) -> (Sharer, Arrival) {
         // The servers pace their own work, which alone is no reason to split the batches of a user.
         let is_another =
             id != Sharer::Background && self.last.replace(id).is_some_and(|last| last != id);
@@ -205,15 +273,22 @@ impl Shares {
             // What a user has got or left while it did not wait gives it neither debt nor credit.
             user.served = user.served.clamp(self.served, self.served + cost);
             user.clients.clear();
+            user.waits_since = self.shared.map(|(_, now)| now);
             if has_room || user.under_way == 0 {
                 self.begin(index, cost);
-                return (id, None);
+                return (id, Arrival::Begins);
             }
         }
         let first = user
             .waiting
             .first_key_value()
             .map_or(0, |(position, _)| position.0);
+        let has_backlog = user.clients.get(&client).is_some_and(|next| *next > first);
+        if !user.waiting.is_empty() && !has_backlog && !user.is_passed {
+            user.is_passed = true;
+            self.begin(index, cost);
+            return (id, Arrival::Passes);
+        }
         if user.clients.len() > 2 * user.waiting.len() {
             user.clients.retain(|_, next| *next > first);
         }
@@ -222,7 +297,10 @@ impl Shares {
         let (position, (sender, released)) = ((first.max(*next), self.tickets), oneshot::channel());
         *next = position.0 + cost;
         user.waiting.insert(position, (cost, sender));
-        (id, Some((position, released)))
+        if let Some((_, now)) = self.shared {
+            self.pace.note_wait(id, client, now);
+        }
+        (id, Arrival::Waits(position, released))
     }
 
     fn begin(&mut self, index: usize, cost: u64) {
@@ -235,8 +313,11 @@ impl Shares {
     fn release(&mut self, index: usize) {
         if let Some((_, (cost, sender))) = self.users[index].waiting.pop_first() {
             self.begin(index, cost);
+            let start = self
+                .shared
+                .and_then(|(_, now)| self.pace.start_of(cost, now));
             // Without a receiver, its turn is about to be dropped.
-            let _gone = sender.send(()).is_err();
+            let _gone = sender.send(start).is_err();
         }
     }
 
@@ -253,11 +334,23 @@ impl Shares {
         {
             return;
         }
-        self.advance(permit.env, false);
-        self.done.0 += self.shared.map_or(0.0, |_| permit.cost as f64);
+        let is_late = |arrived| arrived + LATE * self.horizon < permit.env.now();
+        let is_busy = self.count_under_way > self.count_min || permit.has_waited();
+        let is_late = is_busy && permit.read_at.is_some_and(is_late);
+        self.advance(permit.env, is_late);
+        if let Some((_, now)) = self.shared {
+            self.speed.cost += permit.cost as f64;
+            if self.has_backlog() {
+                self.pace.completed(permit.cost);
+                if is_late && permit.user != Sharer::Background && !permit.has_waited() {
+                    self.pace.note_late_read(permit.user, permit.client, now);
+                }
+            }
+        }
         self.cost_under_way -= permit.cost;
         self.count_under_way -= 1;
         self.users[index].under_way -= 1;
+        self.users[index].is_passed &= !permit.has_passed;
         if self.users[index].under_way == 0 {
             self.release(index);
         }
@@ -274,98 +367,4 @@ impl Shares {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::future::join_all;
-
-    use super::*;
-
-    const MS: Duration = Duration::from_millis(1);
-
-    /// What each load completes in 8 s on a disk that takes 1 ms for each operation. A load has a
-    /// user, a key and a depth.
-    async fn completed(loads: &[(u32, u128, usize)]) -> Vec<u32> {
-        let (env, queue, disk) = (
-            Env::seeded(1),
-            FairQueue::new(10 * MS, 4),
-            tokio::sync::Mutex::new(()),
-        );
-        let measured = env.now() + 2000 * MS..env.now() + 10_000 * MS;
-        let one = async |uid, key: u128| {
-            let mut count = 0;
-            while env.now() < measured.end {
-                let _permit = queue
-                    .enter(
-                        &env,
-                        Sharer::User { tree: 0, uid },
-                        ClientId(key << 64),
-                        OPERATION_COST,
-                    )
-                    .await;
-                let _busy = disk.lock().await;
-                env.sleep(MS).await;
-                count += u32::from(measured.contains(&env.now()));
-            }
-            count
-        };
-        let load = async |&(uid, key, depth): &(_, _, _)| {
-            join_all((0..depth).map(|_| one(uid, key)))
-                .await
-                .iter()
-                .sum()
-        };
-        let counts = join_all(loads.iter().map(load)).await;
-        assert!(queue.0.lock().users.is_empty());
-        counts
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn users_get_equal_parts_and_their_clients_too() {
-        assert_eq!(completed(&[(1, 1, 512)]).await, [8000]);
-        let counts = completed(&[(1, 1, 16), (2, 2, 512), (2, 3, 16)]).await;
-        assert!(
-            counts
-                .iter()
-                .zip([4000, 2000, 2000])
-                .all(|(found, fair)| found.abs_diff(fair) < 100),
-            "{counts:?}"
-        );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn bursts_of_others_leave_a_steady_user_its_part() {
-        let (env, queue) = (Env::seeded(1), FairQueue::new(20 * MS, 64));
-        let (end, server) = (env.now() + 7000 * MS, tokio::sync::Mutex::new(()));
-        let one = async |uid| {
-            let user = Sharer::User { tree: 0, uid };
-            let client = ClientId(u128::from(uid) << 64);
-            let _permit = queue.enter(&env, user, client, OPERATION_COST).await;
-            let _busy = server.lock().await;
-            env.sleep(MS).await;
-        };
-        let bursts = async |uid, length| {
-            let mut count = 0;
-            while env.now() < end {
-                count += join_all((0..length).map(|_| one(uid))).await.len();
-            }
-            count
-        };
-        let others = join_all((2..8).map(|uid| bursts(uid, 10 * uid)));
-        let (steady, _) = tokio::join!(join_all((0..128).map(|_| bursts(1, 1))), others);
-        assert!(steady.iter().sum::<usize>() > 900, "{steady:?}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_small_job_waits_for_one_window() {
-        let counts = completed(&[(1, 1, 1), (2, 2, 512)]).await;
-        assert!(counts[0] >= 8000 / 12, "{counts:?}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_key_gains_little_by_naming_many_users() {
-        let counts = completed(&Vec::from_iter(
-            (0..100).map(|uid| (uid, uid.min(1).into(), 8)),
-        ))
-        .await;
-        assert!(counts[0] >= 8000 / 10, "{counts:?}");
-    }
-}
+mod tests;

@@ -18,7 +18,10 @@ pub struct Checksum(pub u32);
 impl Checksum {
     /// The checksum of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
-        Self::default().append(bytes)
+        if bytes.len() < WIDE_FROM {
+            return Self::default().append(bytes);
+        }
+        Self(crc_fast::crc32_iscsi(bytes))
     }
 
     /// The checksum of what `self` covers followed by `bytes`.

@@ -1,5 +1,7 @@
 //! Chunks: the fixed-size parts of files, and their metadata.
 
+pub mod scatter;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -111,6 +113,14 @@ pub enum Update {
     },
     /// Removes the chunk. Its last version number is kept.
     Remove,
+    /// Writes the ranges that the payload describes (`scatter`). Only a head gets this, and makes a
+    /// `Write` of it (protocol W16).
+    Scatter {
+        /// The first byte of the first range.
+        offset: u32,
+        /// The *span*: the bytes from there to the end of the last range.
+        length: u32,
+    },
 }
 
 /// The metadata that a replica has about a chunk.

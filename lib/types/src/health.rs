@@ -186,6 +186,9 @@ kinds! {
     RdmaUnused = "rdma-unused", Note;
     /// A file is not uploaded, because its writer has died or it is a long log that is still open.
     UploadInUse = "upload-in-use", Note;
+    /// For 5 s, a user has asked more of a disk than it can do. Other users and clients still get
+    /// their shares.
+    DiskFlooded = "disk-flooded", Note;
 }
 
 impl Kind {

@@ -12,3 +12,6 @@ pub const fn level() -> u16 {
 /// From this level on, a cluster is encrypted and protected unless an operator has chosen
 /// otherwise (protocol AU25).
 pub const CLOSED_BY_DEFAULT: u16 = 2;
+
+/// From this level on, storage nodes know `Update::Scatter` (protocol W16).
+pub const SCATTERS: u16 = 2;

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     chunk::ChunkId,
     cluster::{node::NodeKind, setting::SettingState},
-    id::{DiskIndex, InodeId, NodeId},
-    namespace::limit::Amount,
+    id::{ClientId, DiskIndex, InodeId, NodeId},
+    namespace::{limit::Amount, user::Sharer},
 };
 
 /// The report of a server, sent every 2 s.
@@ -125,6 +125,17 @@ pub struct DiskDetails {
     pub memory_percent: u64,
     /// No scrub has read all of it for twice the configured time.
     pub is_scrub_late: bool,
+}
+
+/// A disk before which requests of a user have waited for seconds (protocol FA1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flood {
+    /// The disk.
+    pub disk: DiskIndex,
+    /// The user with the most waiting requests.
+    pub user: Sharer,
+    /// Its client with the most of them.
+    pub client: ClientId,
 }
 
 /// How much of a quota is used.

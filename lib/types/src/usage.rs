@@ -42,6 +42,7 @@ impl Load {
     }
 
     /// Adds another load. The sums do not overflow.
+    #[inline]
     pub fn add(&mut self, other: Self) {
         self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);
         self.written_bytes = self.written_bytes.saturating_add(other.written_bytes);

@@ -19,7 +19,10 @@ use types::{
     limit::LimitId,
     rpc::{
         Caller,
-        meta::{Deferred, LogEntry, RUN_LENGTH, ReservedIds, WriteBackReply, WriteBackRequest},
+        meta::{
+            Deferred, LogEntry, RUN_LENGTH, ReservedIds, UnitQuotas, WriteBackReply,
+            WriteBackRequest,
+        },
     },
 };
 
@@ -240,13 +243,16 @@ impl Batch<'_> {
         let (mut directories, committed) = (BTreeSet::new(), reply.committed);
         for (number, entry) in self.numbered().take_while(|it| it.0 <= committed) {
             match entry {
-                LogEntry::Acquire(unit, _) if ledger.holds(txn, *unit).await? => {
+                LogEntry::Acquire(unit, inode) if ledger.holds(txn, *unit).await? => {
                     let quotas = match unit {
                         Unit::Directory(id) => {
                             directories.insert(*id);
-                            quotas_of(txn, *id).await?
+                            UnitQuotas {
+                                tops: quotas_of(txn, *id).await?,
+                                members: BTreeSet::new(),
+                            }
                         }
-                        Unit::Group(_) => Vec::new(),
+                        Unit::Group(_) => quotas_beside(txn, *inode).await?,
                     };
                     reply.acquired.push((*unit, quotas));
                 }
@@ -291,6 +297,21 @@ async fn quotas_of(txn: &mut dyn Transaction, id: InodeId) -> Result<Vec<InodeId
             None => Vec::new(),
         },
     )
+}
+
+/// The quotas of an inode, and the inodes of its group whose names all lie in just these.
+async fn quotas_beside(txn: &mut dyn Transaction, id: InodeId) -> Result<UnitQuotas, MetaError> {
+    let tops = limit::load_member(txn, id).await?.quota_tops();
+    let mut members = BTreeSet::new();
+    if !tops.is_empty() {
+        for (id, member) in limit::members_of_group(txn, id.0 / NEIGHBOURS).await? {
+            let is_inside = member.quotas.iter().all(|it| it.names_outside == 0);
+            if is_inside && member.cache.is_none() && member.quota_tops() == tops {
+                members.insert(id);
+            }
+        }
+    }
+    Ok(UnitQuotas { tops, members })
 }
 
 /// Runs the change with this position in the batch on behalf of its user.

@@ -24,12 +24,13 @@ use types::{
     dentry::Name,
     id::InodeId,
     inode::{Inode, InodeData},
+    lease,
     limit::{Amount, LimitId, LimitKind, Limits},
 };
 
 use super::{
-    bad_key, decode, inode_key,
-    server::counters,
+    NEIGHBOURS, bad_key, decode, inode_key,
+    server::{counters, delegation},
     split_inode_key,
     table::{Key as _, Table, first},
 };
@@ -337,6 +338,24 @@ pub async fn member(txn: &mut dyn Transaction, inode: &Inode) -> Result<LimitMem
     } else {
         Ok(LimitMember::default())
     }
+}
+
+/// The records of the inodes in a group (protocol UN1).
+pub async fn members_of_group(
+    txn: &mut dyn Transaction,
+    group: u64,
+) -> Result<Vec<(InodeId, LimitMember)>, MetaError> {
+    let (first, mut items) = (delegation::first_id(group), Vec::new());
+    for part in 0..lease::NEIGHBOURS / NEIGHBOURS {
+        let [shared @ .., _] = inode_key(MEMBER, InodeId(first.0 + part * NEIGHBOURS));
+        let range = KeyRange::prefix(&shared);
+        items.extend(kv::read_all(txn, range, ReadMode::Serializable).await?);
+    }
+    let read = |key: &[u8], value: &[u8]| {
+        let (id, _) = split_inode_key(MEMBER, key).ok_or_else(|| bad_key(key))?;
+        Ok((id, decode(key, value)?))
+    };
+    items.iter().map(|(key, value)| read(key, value)).collect()
 }
 
 /// The record that decides what new entries of a directory count for. The directories that a data

@@ -266,3 +266,19 @@ async fn the_trash_of_a_quota_takes_a_bounded_number_of_further_names() {
     assert_eq!(entries_after_removal("d").await, 1);
     check(&*world.kv).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_removed_while_open_comes_back_unfinished() {
+    let (real, lab) = protected_lab().await;
+    let world = &real.world;
+    let inode = world.file(lab, "half").await.id;
+    let (lost, _) = world.open(inode).await.unwrap();
+    world.lose(inode, lost).await;
+    let (idle, _) = world.open(inode).await.unwrap();
+    world.unlink(lab, "half").await.unwrap();
+    world.close(inode, idle, None).await.unwrap();
+    real.wait(DELAY).await;
+    assert_eq!(restore(&real, "/lab/half").await, Ok(1));
+    assert!(real.find("/lab/half").await.unwrap().is_unfinished());
+    check(&*world.kv).await;
+}

@@ -185,8 +185,12 @@ impl ClientSessions {
         owner: Option<&str>,
     ) -> Result<String, Status> {
         let description = self.describe(client, owner)?;
-        let entry = self.sessions.get(&client);
-        Ok(entry.map_or(description, |it| it.listed(now).name()))
+        Ok(self.name_of(now, client).unwrap_or(description))
+    }
+
+    /// The host and the mount point of a client that has a session.
+    pub(crate) fn name_of(&self, now: Instant, client: ClientId) -> Option<String> {
+        Some(self.sessions.get(&client)?.listed(now).name())
     }
 
     fn check_owner(&self, client: ClientId, owner: Option<&str>) -> Result<(), Status> {

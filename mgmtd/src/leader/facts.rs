@@ -130,6 +130,8 @@ pub(crate) struct Facts {
     pub(crate) waits: Vec<(String, Waits)>,
     /// The mounts that are fenced or have refused data, each with its name.
     pub(crate) write_backs: Vec<(String, WriteBackReport)>,
+    /// The flooded disks, each with its node.
+    pub(crate) floods: Vec<(NodeId, super::reports::NamedFlood)>,
     pub(crate) verdicts: Arc<Verdicts>,
     /// For how long some server has not reported the release of this manager, or the cluster has
     /// had a lower level.
@@ -336,6 +338,7 @@ impl Timers {
         facts.filesets = self.reports.filesets(now);
         facts.waits = self.reports.waits(now);
         facts.write_backs = self.reports.write_backs(now);
+        facts.floods = self.reports.floods(now);
         let is_upgrading =
             cluster.level < release::level() || facts.other_releases(cluster).next().is_some();
         facts.upgrading = self

@@ -68,6 +68,7 @@ pub(crate) fn overview(cluster: &Cluster, facts: &Facts, jobs: Vec<JobProgress>)
     judge.partial_failures();
     judge.write_backs();
     judge.packet_loss();
+    judge.floods();
     judge.nodes();
     judge.heartbeats();
     judge.disks();
@@ -178,13 +179,11 @@ impl Judge<'_> {
             let text = format!(
                 "{count} of {total} chains are unavailable, because none of their targets serves: {named}"
             );
-            let members = unavailable.iter().flat_map(|chain| &chain.targets);
-            let last = members.filter(|member| member.state == PublicState::LastServing);
-            let nodes: BTreeSet<NodeId> = last
-                .filter_map(|member| Some(routing.node_of(member.id)?.id))
-                .collect_tree();
+            let (away, back): (Vec<_>, Vec<_>) =
+                (self.awaited_nodes().into_iter()).partition(|it| self.facts.away.contains_key(it));
+            let nodes = if away.is_empty() { back } else { away };
             let remedy = format!(
-                "these nodes served last, so start them or repair their disks: {}. If only one is left, and its disk is no old copy, give up each other one: penstock admin node drain ID --no-wait. If all are lost: penstock admin chain force-last-serving --help",
+                "these nodes served last, so start them or repair their disks: {}. Two replicas serve by themselves after a short wait, but one alone waits for a second one. If only one is left, and its disk is no old copy, give up each other one: penstock admin node drain ID --no-wait. If all are lost: penstock admin chain force-last-serving --help",
                 some_of(nodes.iter().map(NodeId::to_string))
             );
             self.add(Kind::ChainUnavailable, "chains", text, remedy);
@@ -206,6 +205,17 @@ impl Judge<'_> {
             degraded: count(degraded.len()),
             unavailable: count(unavailable.len()),
         }
+    }
+
+    /// The nodes that served last in the replicated chains that are unavailable.
+    fn awaited_nodes(&self) -> BTreeSet<NodeId> {
+        let routing = &self.cluster.routing;
+        let chains = routing.chains.values();
+        let unavailable = chains.filter(|it| it.group().is_none() && it.head().is_none());
+        let members = unavailable.flat_map(|chain| &chain.targets);
+        let last = members.filter(|member| member.state == PublicState::LastServing);
+        last.filter_map(|member| Some(routing.node_of(member.id)?.id))
+            .collect_tree()
     }
 
     fn describe(&self, chain: &Chain) -> String {
@@ -331,6 +341,7 @@ impl Judge<'_> {
 
     fn nodes(&mut self) {
         let (facts, nodes) = (self.facts, &self.cluster.routing.nodes);
+        let awaited = self.awaited_nodes();
         for (id, away) in &facts.away {
             let Some(node) = nodes.get(id) else { continue };
             if self.is_emptied(Scope::node(*id)) || facts.maintenance.contains_key(id) {
@@ -352,6 +363,9 @@ impl Judge<'_> {
             };
             let remedy = if node.kind == NodeKind::Meta && self.lacks_metadata_server() {
                 "start it".to_owned()
+            } else if awaited.contains(id) {
+                // Its removal could let an old copy serve.
+                "start it, because it may have the newest data of an unavailable chain".to_owned()
             } else {
                 format!("start it, or if it is gone: penstock admin {noun} remove {id}")
             };

@@ -10,7 +10,7 @@ use types::{
     fileset::FilesetInfo,
     id::{ClientId, NodeId},
     node::{NodeKind, NodeStatus},
-    report::{FILESETS_MAX, Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
+    report::{FILESETS_MAX, Flood, Measurements, QUOTAS_MAX, ServerDetails, ServerReport},
     routing::RoutingInfo,
     rpc::mgmtd::{Probe, Waits, WriteBackReport},
     setting::Effect,
@@ -48,7 +48,11 @@ pub(crate) struct Reports {
     clients: BTreeMap<ClientId, (Instant, String, Waits)>,
     /// The mounts that are fenced or have refused data, each with its name.
     write_backs: BTreeMap<ClientId, (Instant, String, WriteBackReport)>,
+    floods: BTreeMap<NodeId, (Instant, Vec<NamedFlood>)>,
 }
+
+/// A flood, and the name of its client if that has a session.
+pub(crate) type NamedFlood = (Flood, Option<String>);
 
 /// Makes a text of another machine fit for a terminal.
 pub(super) fn clean(text: &mut String) {
@@ -246,6 +250,20 @@ impl Reports {
         self.write_backs
             .values()
             .map(|(_, name, report)| (name.clone(), report.clone()))
+            .collect()
+    }
+
+    /// Takes the flooded disks of a storage node that is in the map.
+    pub(crate) fn take_floods(&mut self, now: Instant, node: NodeId, mut floods: Vec<NamedFlood>) {
+        floods.iter_mut().flat_map(|it| &mut it.1).for_each(clean);
+        self.floods.insert(node, (now, floods));
+    }
+
+    /// The flooded disks, each with its node.
+    pub(crate) fn floods(&mut self, now: Instant) -> Vec<(NodeId, NamedFlood)> {
+        self.floods.retain(|_, (at, _)| now < *at + EXPIRY);
+        let all = self.floods.iter();
+        all.flat_map(|(node, (_, floods))| floods.iter().map(|it| (*node, it.clone())))
             .collect()
     }
 

@@ -8,7 +8,7 @@ use types::{
     health::{Event, Overview},
     id::{ClientId, NodeId},
     node::NodeKind,
-    report::ServerDetails,
+    report::{Flood, ServerDetails},
     routing::RoutingInfo,
     status::Status,
     usage::{ClientReport, ListedClient, Top, Watched, largest},
@@ -20,6 +20,8 @@ use crate::leader::{facts::Facts, top, view::View};
 /// Clients report more often for this long after an operator has asked for the load. That is longer
 /// than the time between their reports.
 const WATCHED: Duration = Duration::from_secs(12);
+/// The most flooded disks of a node that are kept.
+const FLOODS_MAX: usize = 64;
 /// The numbers of clients and of events on the page.
 const SHOWN: (usize, usize) = (10, 50);
 
@@ -65,6 +67,20 @@ impl Manager {
             (is_known.then(|| memory.timers.clone()), now)
         })?;
         timers.inspect(|timers| timers.lock().reports.take_filesets(now, filesets));
+        Ok(())
+    }
+
+    /// Takes the flooded disks of a storage node.
+    pub(crate) fn take_floods(&self, node: NodeId, floods: Vec<Flood>) -> Result<(), Status> {
+        let floods = floods.into_iter().take(FLOODS_MAX);
+        let taken = self.lead(|memory, cluster, now| {
+            let named = floods.map(|it| (it, memory.sessions.name_of(now, it.client)));
+            let is_known = cluster.routing.nodes.contains_key(&node);
+            is_known.then(|| (memory.timers.clone(), now, named.collect()))
+        })?;
+        if let Some((timers, now, named)) = taken {
+            timers.lock().reports.take_floods(now, node, named);
+        }
         Ok(())
     }
 

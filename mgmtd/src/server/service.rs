@@ -27,9 +27,9 @@ use types::{
             ListEvents, ListKeyless, ListLeftovers, ListLosses, ListSettings, ManagersReply,
             PlanRebalance, RaiseStoreCount, RecordNamespace, RecordStoredNamespace, RecoverAdmin,
             RemoveManager, RemovePrincipal, RemoveTarget, RenewKey, ReportUsage, ReportWaits,
-            ReportWriteBack, RotateChain, SendDetails, SendFilesets, SendHeartbeat, SendReport,
-            SetAdmission, SetEncryption, SetGrant, SetPreferred, StartJob, StartList, TakeVersion,
-            WatchPrincipals, WatchRouting,
+            ReportWriteBack, RotateChain, SendDetails, SendFilesets, SendFloods, SendHeartbeat,
+            SendReport, SetAdmission, SetEncryption, SetGrant, SetPreferred, StartJob, StartList,
+            TakeVersion, WatchPrincipals, WatchRouting,
         },
     },
     status::Status,
@@ -222,6 +222,10 @@ fn observer_routes(manager: &Arc<Manager>) -> Router<Arc<Manager>> {
         .on::<SendFilesets, _>(async |manager, (node, list), incoming| {
             check_node(incoming.identified.as_deref(), node, NodeKind::Meta)?;
             manager.take_filesets(node, list)
+        })
+        .on::<SendFloods, _>(async |manager, (node, floods), incoming| {
+            check_node(incoming.identified.as_deref(), node, NodeKind::Storage)?;
+            manager.take_floods(node, floods)
         })
         .on::<ListDetails, _>(async |manager, (), _| manager.list_details())
         .on::<ReportUsage, _>(async |manager, (client, report), incoming| {

@@ -60,8 +60,15 @@ impl<P: Clone> Blocks<P> {
             return Err("keeps blocks that do not exist");
         }
         let mut sums = self.sums[..keep].to_vec();
-        let mut overlay: Vec<(u32, P)> = self.overlay.clone();
-        overlay.retain(|(block, _)| (*block as usize) < keep);
+        let kept = self
+            .overlay
+            .partition_point(|(block, _)| (*block as usize) < keep);
+        let added = patches.iter().map(|patch| match &patch.locations {
+            Locations::Log(locations) => locations.len(),
+            Locations::Kept | Locations::Slot => 0,
+        });
+        let mut overlay = Vec::with_capacity(kept + added.sum::<usize>());
+        overlay.extend_from_slice(&self.overlay[..kept]);
         for patch in patches {
             let first = patch.first as usize;
             if first > sums.len() || patch.sums.is_empty() {

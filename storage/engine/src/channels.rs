@@ -33,7 +33,7 @@ pub(crate) const CHANNELS_MAX: usize = 32_768;
 const ORDER_MAX: u64 = 1 << 62;
 
 /// Identifies a channel of a client at a target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ChannelKey {
     pub(crate) target: TargetId,
     pub(crate) client: ClientId,
@@ -142,13 +142,13 @@ impl ChannelTable {
     /// was full.
     pub(crate) fn put(&mut self, done: StoredDone) -> Vec<(ClientId, ChannelId)> {
         let key = (done.tag.client, done.tag.channel);
-        let before = self.entries.get(&key);
-        if before.is_some_and(|before| before.done.tag.seq > done.tag.seq) {
+        let order = self.next_order;
+        let new = StoredChannel { order, done };
+        let stored = self.entries.entry(key).or_insert(new);
+        if stored.done.tag.seq > done.tag.seq {
             return Vec::new();
         }
-        let order = self.next_order;
-        self.next_order += 1;
-        self.entries.insert(key, StoredChannel { order, done });
+        (*stored, self.next_order) = (new, order + 1);
         let mut changed = vec![key];
         if self.entries.len() > CHANNELS_MAX {
             changed.extend(self.forget_older_half());

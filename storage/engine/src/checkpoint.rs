@@ -8,9 +8,11 @@
 //! So each checkpoint holds the segments that records needed when it was made, until the next
 //! checkpoint is complete.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use common::{env::Env, sync::Mutex};
+use indexmap::IndexMap;
+use rustc_hash::FxBuildHasher;
 use tokio::sync::Notify;
 use types::codec;
 
@@ -52,7 +54,7 @@ pub(crate) struct Checkpointer {
 
 #[derive(Default)]
 struct Changed {
-    records: BTreeMap<RecordKey, RecordValue>,
+    records: Records,
     /// Bytes that were written to the log since the last checkpoint.
     bytes: u64,
     start: Option<LogStart>,
@@ -202,14 +204,16 @@ impl Changed {
     }
 }
 
-type Records = BTreeMap<RecordKey, RecordValue>;
+type Records = IndexMap<RecordKey, RecordValue, FxBuildHasher>;
 
 /// Encodes the changes for the store. Blocks the thread.
 fn encode(
     store: &dyn MetaStore,
-    records: Records,
+    mut records: Records,
     start: LogStart,
 ) -> Result<(Records, Vec<RecordChange>), MetaStoreError> {
+    // The store reads and writes neighbouring keys faster.
+    records.sort_unstable_keys();
     let mut changes = vec![(
         RecordKey::LogStart.to_bytes(),
         Some(encode_log_start(start)),
@@ -246,7 +250,7 @@ fn sums_of(
             continue;
         };
         let position = content.slot.position();
-        let stored = match content.detail.load_full() {
+        let stored = match content.detail() {
             Some(detail) => StoredVersionSums {
                 version: version.head.version,
                 checksum: version.head.checksum,

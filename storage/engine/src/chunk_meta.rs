@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use common::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{
     checksum::Checksum,
@@ -135,8 +135,7 @@ impl Version {
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) slot: Arc<Slot>,
-    /// `None` when no block lies in the log and the checksums are in the record store.
-    pub(crate) detail: ArcSwapOption<Detail>,
+    detail: Mutex<Option<Arc<Detail>>>,
 }
 
 /// The blocks of a version, with their locations as they are held in memory.
@@ -160,13 +159,24 @@ impl Content {
     pub(crate) fn new(slot: Arc<Slot>, detail: Option<Arc<Detail>>) -> Self {
         Self {
             slot,
-            detail: ArcSwapOption::new(detail),
+            detail: Mutex::new(detail),
         }
+    }
+
+    /// `None` when no block lies in the log and the checksums are in the record store.
+    pub(crate) fn detail(&self) -> Option<Arc<Detail>> {
+        self.detail.lock().clone()
+    }
+
+    pub(crate) fn set_detail(&self, detail: Arc<Detail>) {
+        let old = self.detail.lock().replace(detail);
+        // Without the lock: this may drop the last reference to blocks in the log.
+        drop(old);
     }
 
     /// Another reference to the same bytes.
     pub(crate) fn share(&self) -> Self {
-        Self::new(self.slot.clone(), self.detail.load_full())
+        Self::new(self.slot.clone(), self.detail())
     }
 }
 
@@ -333,7 +343,7 @@ impl Versioned for StoredLogStart {
 impl StoredVersion {
     fn of(version: &Version) -> Self {
         let content = version.content.as_ref();
-        let detail = content.and_then(|content| content.detail.load_full());
+        let detail = content.and_then(|content| content.detail());
         let overlay = detail.iter().flat_map(|detail| &detail.overlay);
         Self {
             head: version.head.into(),
@@ -352,7 +362,7 @@ impl StoredVersion {
 }
 
 /// The key of a record in the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum RecordKey {
     Target(TargetId),
     Chunk(ChunkKey),
@@ -381,10 +391,8 @@ const LOG_START_PREFIX: u8 = b'L';
 impl RecordKey {
     pub(crate) fn to_bytes(self) -> Vec<u8> {
         let of_chunk = |prefix, key: ChunkKey| {
-            let mut bytes = vec![prefix];
-            bytes.extend(key.target.0.to_be_bytes());
-            bytes.extend(key.chunk.to_bytes());
-            bytes
+            let target = key.target.0.to_be_bytes();
+            [&[prefix][..], &target, &key.chunk.to_bytes()].concat()
         };
         match self {
             Self::Target(target) => {

@@ -15,6 +15,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -323,6 +324,9 @@ impl CommitQueue {
         self.health.check()?;
         let entries = items.iter().filter_map(|item| item.entry.as_ref());
         let groups: BTreeSet<GroupId> = entries.filter_map(|entry| entry.dirty).collect();
+        if groups.is_empty() {
+            return Ok(());
+        }
         let synced = join_all(groups.iter().map(|&group| self.slots.sync(group))).await;
         synced.into_iter().collect()
     }
@@ -384,7 +388,7 @@ impl CommitQueue {
     /// next checkpoint.
     fn handle_durable(&self, entries: &mut [Entry], appended: &Appended) {
         let mut at = appended.payload_at;
-        let mut changes = Vec::with_capacity(entries.len());
+        let mut changes = Vec::with_capacity(entries.iter().map(|it| it.after.len()).sum());
         for entry in entries {
             if let Some((data, bytes)) = entry.payload.take() {
                 data.put(&appended.segment, at);
@@ -421,6 +425,8 @@ async fn run(shared: Arc<CommitQueue>) {
     let mut next = gather(&shared).await;
     while let Some(mut gathered) = next {
         shared.top_up(&mut gathered.batch);
-        ((), next) = futures::join!(shared.write(gathered), gather(&shared));
+        let write = pin!(shared.write(gathered));
+        let gather = pin!(gather(&shared));
+        ((), next) = futures::join!(write, gather);
     }
 }

@@ -632,6 +632,7 @@ impl Inner {
         let record = change.record;
         let replaced = state.replace(key, record.clone());
         let mut after = change.channels;
+        after.reserve_exact(1);
         after.push((
             RecordKey::Chunk(key),
             record.map_or(RecordValue::Gone, RecordValue::Chunk),
@@ -650,7 +651,7 @@ impl Inner {
     async fn wait_for_log_space(&self) -> Result<(), EngineError> {
         /// The maximum time between two checks for free space.
         const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-        loop {
+        while self.log.fill().is_full() {
             let mut freed = pin!(self.log.freed());
             // Register before checking, so that no notification is missed.
             freed.as_mut().enable();
@@ -662,5 +663,6 @@ impl Inner {
             // The loop checks whether there is space, so the result of the wait does not matter.
             let _freed = self.env.timeout(CHECK_INTERVAL, freed).await;
         }
+        Ok(())
     }
 }

@@ -9,10 +9,11 @@ mod index;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Bound,
     sync::Arc,
 };
 
+use indexmap::IndexMap;
+use rustc_hash::FxBuildHasher;
 use types::{
     chunk::{ChunkId, ChunkMeta},
     id::{ChainId, ChannelId, ClientId, InodeId, TargetId},
@@ -102,13 +103,13 @@ pub(crate) struct State {
     pub(crate) records: u64,
     /// The removed ones among them.
     pub(crate) floors: u64,
-    in_use: BTreeMap<ChunkKey, Record>,
+    in_use: IndexMap<ChunkKey, Record, FxBuildHasher>,
     /// The sum of their `cost`.
     cache_bytes: u64,
     /// There is no limit until what was replayed from the log is in the record store.
     pub(crate) cache_bytes_max: u64,
-    /// The last chunk that `trim` has looked at.
-    hand: Option<ChunkKey>,
+    /// The position in `in_use` that `trim` has looked at last.
+    hand: usize,
     slots: SlotPool,
 }
 
@@ -118,10 +119,10 @@ impl State {
             targets: BTreeMap::new(),
             records: 0,
             floors: 0,
-            in_use: BTreeMap::new(),
+            in_use: IndexMap::default(),
             cache_bytes: 0,
             cache_bytes_max: u64::MAX,
-            hand: None,
+            hand: 0,
             slots: slots.clone(),
         }
     }
@@ -151,27 +152,27 @@ impl State {
 
     /// The record of a chunk, which is in use from now on.
     pub(crate) fn record(&mut self, key: ChunkKey) -> Option<&Record> {
-        if !self.in_use.contains_key(&key) {
-            self.trim(4);
-            let chunks = &mut self.targets.get_mut(&key.target)?.chunks;
-            let entry = *chunks.get(key.chunk)?;
-            chunks.put(Entry::in_use(key.chunk));
-            let head = entry.head().expect("a chunk that is not in use is at rest");
-            let slot = entry
-                .position()
-                .map(|it| self.slots.slot(it, round_up(head.length)));
-            let version = Version {
-                head: head.into(),
-                content: slot.map(|slot| Content::new(slot, None)),
-            };
-            let record = Record {
-                committed: Some(Arc::new(version)),
-                pending: None,
-            };
-            self.cache_bytes += cost(&record);
-            return Some(self.in_use.entry(key).or_insert(record));
+        if let Some(index) = self.in_use.get_index_of(&key) {
+            return Some(&self.in_use[index]);
         }
-        self.in_use.get(&key)
+        self.trim(4);
+        let chunks = &mut self.targets.get_mut(&key.target)?.chunks;
+        let entry = *chunks.get(key.chunk)?;
+        chunks.put(Entry::in_use(key.chunk));
+        let head = entry.head().expect("a chunk that is not in use is at rest");
+        let slot = entry
+            .position()
+            .map(|it| self.slots.slot(it, round_up(head.length)));
+        let version = Version {
+            head: head.into(),
+            content: slot.map(|slot| Content::new(slot, None)),
+        };
+        let record = Record {
+            committed: Some(Arc::new(version)),
+            pending: None,
+        };
+        self.cache_bytes += cost(&record);
+        Some(self.in_use.entry(key).or_insert(record))
     }
 
     /// Like `record`, but fails if the target does not exist or is being removed.
@@ -188,12 +189,10 @@ impl State {
             if self.cache_bytes <= self.cache_bytes_max {
                 break;
             }
-            let after = self.in_use.range((
-                self.hand.map_or(Bound::Unbounded, Bound::Excluded),
-                Bound::Unbounded,
-            ));
-            self.hand = after.chain(&self.in_use).next().map(|(key, _)| *key);
-            self.hand.and_then(|key| self.rest(key));
+            // The newest chunk takes the place of one that rests, so it stays for a whole round.
+            self.hand = (self.hand + 1) % self.in_use.len();
+            let next = self.in_use.get_index(self.hand).map(|it| *it.0);
+            next.and_then(|key| self.rest(key));
         }
         self.cache_bytes < before
     }
@@ -207,18 +206,14 @@ impl State {
             .filter(|it| it.pending.is_none())?;
         let version = Arc::get_mut(record.committed.as_mut()?)?;
         if let Some(content) = &mut version.content {
-            let is_in_slot = content
-                .detail
-                .load()
-                .as_ref()
-                .is_none_or(|it| it.overlay.is_empty());
+            let is_in_slot = content.detail().is_none_or(|it| it.overlay.is_empty());
             Arc::get_mut(&mut content.slot)
                 .filter(|_| is_in_slot)?
                 .rest();
         }
         chunks.put(Entry::at_rest(key.chunk, version));
         self.cache_bytes -= cost(record);
-        self.in_use.remove(&key).map(drop)
+        self.in_use.swap_remove(&key).map(drop)
     }
 
     /// Describes a chunk of a target.
@@ -284,7 +279,7 @@ impl State {
             }
             None => {
                 target.chunks.remove(key.chunk);
-                self.in_use.remove(&key)
+                self.in_use.swap_remove(&key)
             }
         };
         self.cache_bytes -= before.as_ref().map_or(0, cost);
@@ -328,7 +323,10 @@ impl State {
             };
             (RecordKey::Channel(key), self.channel_value(key))
         };
-        channels.into_iter().map(record).collect()
+        // With space for the record of a chunk, which a commit adds.
+        let mut records = Vec::with_capacity(channels.len() + 1);
+        records.extend(channels.into_iter().map(record));
+        records
     }
 
     /// The value that the store should have for a channel.
@@ -418,7 +416,7 @@ fn version_problem(version: &Version) -> Option<&'static str> {
     if length > content.slot.bytes() {
         return Some("bytes that do not fit their slot");
     }
-    let detail = content.detail.load_full()?;
+    let detail = content.detail()?;
     let blocks = block_count(length);
     let beyond = detail
         .overlay

@@ -145,6 +145,30 @@ async fn a_large_group_and_its_whole_chunks_are_used_after_a_start_with_smaller_
     }
 }
 
+/// Checks protocol BA4.
+#[tokio::test(start_paused = true)]
+async fn a_read_is_planned_if_its_blocks_lie_together_in_the_slot_or_in_the_log() {
+    let ((_, _, engine), mut content) = (engine_with(config()).await, pattern(1, 200_000));
+    put(&engine, key(0), 1, 0, &content).await;
+    content[8192..20_480].copy_from_slice(&pattern(2, 12_288));
+    put(&engine, key(0), 2, 8192, &content[8192..20_480]).await;
+    assert!(engine.plan_read(key(0), 4096, 8192).is_none());
+    for (offset, length) in [(0, 8192), (8192, 12_288), (12_300, 5000), (20_480, 100)] {
+        for verify in [engine::Verify::All, engine::Verify::PartialBlocks] {
+            let (read, mut found) = (engine.plan_read(key(0), offset, length).unwrap(), None);
+            engine
+                .read_planned(vec![read], verify, |it| found = it)
+                .await;
+            let (found, expected) = (
+                found.unwrap().unwrap(),
+                &content[offset as usize..][..length as usize],
+            );
+            assert_eq!(found.checksum, types::checksum::Checksum::of(expected));
+            assert_eq!(found.data.as_deref(), Some(expected));
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn empty_groups_stay_for_a_minute() {
     let (env, disk, engine) = engine_with(EngineConfig {

@@ -276,6 +276,7 @@ pub(crate) fn changed(old: Option<&[u8]>, change: Change, payload: &[u8]) -> Opt
             content.truncate(length as usize);
         }
         Change::Update(Update::Remove) => return None,
+        Change::Update(Update::Scatter { .. }) => unreachable!("it gets to no engine"),
         Change::Replace { .. } => content = payload.to_vec(),
     }
     Some(content)

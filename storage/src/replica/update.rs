@@ -19,7 +19,7 @@
 //! find a higher version.
 
 use types::{
-    chunk::{ChunkMeta, Update},
+    chunk::{ChunkMeta, Update, scatter::SPAN_MAX},
     layout::{CHUNK_SIZE_MAX, CHUNK_SIZE_MIN},
     rpc::storage::{Guard, Marker, UpdateDone, UpdateItem},
     status::{Outcome, Status, StatusCode},
@@ -175,6 +175,14 @@ pub(crate) fn check_update(
             }
             u64::from(offset) + u64::from(length)
         }
+        Update::Scatter { offset, length } => {
+            if payload.is_none() || !(1..=SPAN_MAX).contains(&length) {
+                return invalid(format!(
+                    "{update:?} needs a payload and up to {SPAN_MAX} bytes"
+                ));
+            }
+            u64::from(offset) + u64::from(length)
+        }
         _ if payload.is_some() => return invalid(format!("{update:?} has no payload")),
         Update::Extend { length } | Update::Truncate { length } => u64::from(length),
         Update::Remove => 0,
@@ -196,7 +204,9 @@ fn find(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Found {
                 chain_version: item.chain_version,
                 checksum: types::checksum::Checksum::default(),
             }),
-            Update::Write { .. } | Update::Extend { .. } => Found::Next(ChunkVersion(1)),
+            Update::Write { .. } | Update::Scatter { .. } | Update::Extend { .. } => {
+                Found::Next(ChunkVersion(1))
+            }
         };
     };
     if meta.tag == Some(item.tag) {
@@ -212,7 +222,7 @@ fn find(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Found {
         Update::Truncate { .. } if item.guard != Guard::None => !meta.exists,
         Update::Truncate { length } => !meta.exists || meta.length <= length,
         Update::Extend { length } => meta.exists && meta.length >= length,
-        Update::Write { .. } => false,
+        Update::Write { .. } | Update::Scatter { .. } => false,
     };
     if nothing_to_do {
         Found::Done(done(meta))
@@ -228,7 +238,9 @@ fn check_guard(item: &UpdateItem, meta: Option<&ChunkMeta>) -> Result<(), Status
     let length = existing.map_or(0, |meta| meta.length);
     let version = meta.map_or(ChunkVersion(0), |meta| meta.commit_version);
     match (item.guard, item.update) {
-        (_, Update::Write { .. } | Update::Extend { .. }) if length > item.chunk_size => {
+        (_, Update::Write { .. } | Update::Scatter { .. } | Update::Extend { .. })
+            if length > item.chunk_size =>
+        {
             let why = format!(
                 "the chunk has {length} bytes, more than a chunk of {}",
                 item.chunk_size

@@ -2,12 +2,13 @@
 //! (protocol W6 to W11). `replica::version` decides which steps are necessary, and this module
 //! performs them.
 
+use std::pin::pin;
+
 use common::env::{Instant, Mistake};
 use engine::{EngineError, Hashed, UpdateRequest};
 use role::OPERATION_COST;
 use types::{
     chunk::{ChunkId, ChunkMeta, Update},
-    id::ClientId,
     rpc::storage::{Change, UpdateDone},
     status::{Status, StatusCode},
     user::Sharer,
@@ -86,7 +87,9 @@ pub(crate) async fn settle(
         payload: content,
         checksum: pending.checksum,
     };
-    run(node, target, &new, Steps::new(Before::This(made)), deadline).await?;
+    let steps = Steps::new(Before::This(made));
+    // In a box, because most updates find no pending version.
+    Box::pin(run(node, target, &new, steps, deadline)).await?;
     Ok(())
 }
 
@@ -108,8 +111,11 @@ async fn run(
     loop {
         step = match step {
             Step::WriteAndForward => {
-                let write = write(node, target, new);
-                let (written, forwarded) = futures::join!(write, forwarder.run(false));
+                let (written, forwarded) = {
+                    let write = pin!(write(node, target, new));
+                    let forward = pin!(forwarder.run(false));
+                    futures::join!(write, forward)
+                };
                 steps.written(
                     written,
                     forwarded,
@@ -171,12 +177,7 @@ async fn write(node: &Node, target: &Target, new: &NewVersion) -> Result<Made, N
     let _permit = target
         .disk
         .queue
-        .enter(
-            &node.env,
-            sharer,
-            new.tag.map_or(ClientId(0), |it| it.client),
-            cost,
-        )
+        .enter(&node.env, sharer, new.client(), cost)
         .await;
     match engine.update_hashed(request, new.payload.clone()).await {
         Ok(made) => Ok(Made {
@@ -188,7 +189,13 @@ async fn write(node: &Node, target: &Target, new: &NewVersion) -> Result<Made, N
     }
 }
 
-fn not_written(node: &Node, target: &Target, chunk: ChunkId, error: EngineError) -> NotWritten {
+/// Reports a failed disk or a damaged chunk, and says what follows from the error.
+pub(super) fn not_written(
+    node: &Node,
+    target: &Target,
+    chunk: ChunkId,
+    error: EngineError,
+) -> NotWritten {
     fail_disk(node, target, &error);
     let damaged = matches!(
         error,

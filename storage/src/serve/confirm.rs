@@ -14,7 +14,7 @@
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use common::{backoff::Backoff, env::Instant, shutdown::ShutdownSignal};
-use futures::{StreamExt, stream};
+use futures::{FutureExt as _, StreamExt, stream};
 use types::{
     chunk::ChunkId,
     id::InodeId,
@@ -207,16 +207,22 @@ pub(crate) async fn answer(
     let head = |standing: &Standing<'_>| standing.check_head(chain_version);
     node.check(target, &view, head)?;
     let until = deadline.min(node.env.now() + WAIT_LIMIT);
-    let answers = request.versions.into_iter();
-    let answers =
-        answers.map(|(chunk, wanted)| wait(node, target, chunk, wanted, chain_version, until));
-    let answers: Vec<Result<ChunkVersion, Status>> = stream::iter(answers)
-        .buffered(WAITS_PARALLEL)
-        .collect()
-        .await;
+    let (mut answers, mut waits) = (Vec::with_capacity(count), Vec::new());
+    for (place, (chunk, wanted)) in request.versions.into_iter().enumerate() {
+        answers.push(committed(target, chunk)?);
+        // Most versions were committed long ago, and need no future.
+        if answers[place] < wanted {
+            let waited = wait(node, target, chunk, wanted, chain_version, until);
+            waits.push(waited.map(move |answer| (place, answer)));
+        }
+    }
+    let waited: Vec<_> = stream::iter(waits).buffered(WAITS_PARALLEL).collect().await;
     // A target that is not the head any more may have missed updates of the new one.
     node.check(target, &target.view(), head)?;
-    answers.into_iter().collect()
+    for (place, answer) in waited {
+        answers[place] = answer?;
+    }
+    Ok(answers)
 }
 
 fn committed(target: &Target, chunk: ChunkId) -> Result<ChunkVersion, Status> {

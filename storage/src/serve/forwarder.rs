@@ -1,7 +1,7 @@
 //! Forwards one version to the successor (protocol W7 to W9). `replica::forward` makes the
 //! decisions. This module sends the requests, waits, and reads the map.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use common::{
     backoff::Backoff,
@@ -13,7 +13,7 @@ use types::{
     chain::ChainTarget,
     checksum::Checksum,
     chunk::{ChunkId, UpdateTag},
-    id::NodeId,
+    id::{ClientId, NodeId},
     rpc::{
         BulkIndex,
         storage::{Change, ForwardRequest},
@@ -49,6 +49,13 @@ pub(crate) struct NewVersion {
     pub(crate) tag: Option<UpdateTag>,
     pub(crate) payload: Option<Hashed>,
     pub(crate) checksum: Checksum,
+}
+
+impl NewVersion {
+    /// The client for whose share it counts.
+    pub(super) fn client(&self) -> ClientId {
+        self.tag.map_or(ClientId(0), |it| it.client)
+    }
 }
 
 /// One version on its way to the successor.
@@ -112,7 +119,7 @@ impl<'a> Forwarder<'a> {
             let is_over = self.node.env.now() >= self.deadline;
             match self.state.attempted(attempt, whole, is_over) {
                 Then::Retry => {}
-                Then::Pause => self.pause(&view, failure.as_ref(), &mut backoff).await,
+                Then::Pause => Box::pin(self.pause(&view, failure.as_ref(), &mut backoff)).await,
                 Then::End(forwarded) => return forwarded,
             }
         }
@@ -166,7 +173,7 @@ impl<'a> Forwarder<'a> {
             .expect("a target with an address has a node");
         let new = self.new;
         let (change, payload, checksum) = if whole {
-            let (content, checksum) = self.pending_content().await?;
+            let (content, checksum) = Box::pin(self.pending_content()).await?;
             let length = u32::try_from(content.len()).unwrap_or(u32::MAX);
             (Change::Replace { length }, Some(content), checksum)
         } else {
@@ -220,7 +227,7 @@ impl<'a> Forwarder<'a> {
     /// Sends one request. Returns early when the successor changes.
     async fn send(&self, to: ChainTarget, node: NodeId, outgoing: Outgoing) -> Attempt {
         let version = outgoing.request.chain_version;
-        let call = self.node.forwards.forward(node, outgoing);
+        let call = pin!(self.node.forwards.forward(node, outgoing));
         let mut views = self.target.subscribe();
         let moved = views.wait_for(|view| match position_of(self.target, view) {
             ChainPosition::Before(successor) => successor.id != to.id,

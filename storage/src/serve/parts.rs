@@ -7,7 +7,10 @@
 
 use std::{panic::AssertUnwindSafe, pin::pin, task::Poll};
 
-use common::{env::yield_to_ready_tasks, panics};
+use common::{
+    env::{pin_with, yield_to_ready_tasks},
+    panics,
+};
 use engine::Engine;
 use futures::{
     FutureExt, StreamExt,
@@ -31,20 +34,19 @@ pub(crate) struct Manner {
 
 /// One part of a request. When it panics, only this part fails; otherwise the panic would stop the
 /// other parts as well.
-pub(crate) fn part<'a, T>(
+pub(crate) fn part<'a, T, F: Future<Output = Result<T, Status>> + Send + 'a>(
     method: &'static str,
-    part: impl Future<Output = Result<T, Status>> + Send + 'a,
+    make: impl FnOnce() -> F,
 ) -> BoxFuture<'a, Result<T, Status>> {
-    let ended = AssertUnwindSafe(part).catch_unwind();
-    let result = ended.map(move |ended| match ended {
-        Ok(result) => result,
-        Err(_) => {
-            panics::note_failed_request(method);
-            let why = format!("a part of {method} failed with a bug; see the server's log");
-            Err(Status::new(StatusCode::Internal, why))
-        }
-    });
-    result.boxed()
+    let failed = move |_| {
+        panics::note_failed_request(method);
+        let why = format!("a part of {method} failed with a bug; see the server's log");
+        Err(Status::new(StatusCode::Internal, why))
+    };
+    pin_with(|| {
+        let ended = AssertUnwindSafe(make()).catch_unwind();
+        ended.map(move |ended| ended.unwrap_or_else(failed))
+    })
 }
 
 /// Runs the parts of a request. Returns the results that were not sent before.
@@ -157,7 +159,7 @@ mod tests {
             ended.fetch_add(1, Ordering::Relaxed);
             Ok(n)
         };
-        let parts = (0..4).map(|n| part("test", run(n)));
+        let parts = (0..4).map(|n| part("test", || run(n)));
         let (numbers, results) = run_all(parts.collect(), WHOLE, |_| async {}).await;
         assert!(numbers.is_empty());
         let results: Vec<_> = results
@@ -175,7 +177,7 @@ mod tests {
         let gates = &[0; 4].map(|_| Semaphore::new(0));
         gates[2].add_permits(1);
         let parts = (0..4).map(|n: usize| {
-            part("test", async move {
+            part("test", || async move {
                 gates[n].acquire().await.unwrap().forget();
                 Ok(n)
             })
@@ -200,7 +202,7 @@ mod tests {
     async fn a_caller_that_does_not_listen_keeps_no_part_from_its_end() {
         let ended = &AtomicUsize::new(0);
         let parts = (0..20).map(|n| {
-            part("test", async move {
+            part("test", || async move {
                 for _ in 0..n {
                     tokio::task::yield_now().await;
                 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use common::{buf::SharedBuf, env::Instant};
 use types::{
-    chunk::{ChunkId, ChunkMeta},
+    chunk::{ChunkId, ChunkMeta, Update},
     rpc::storage::{Change, ForwardReply, ForwardRequest, UpdateDone},
     status::{Status, StatusCode},
     target::PublicState,
@@ -222,7 +222,8 @@ fn check_shape(request: &ForwardRequest, payload: Option<&SharedBuf>) -> Result<
     }
     let payload = payload.map(|payload| payload.len());
     let expected = request.change.and_then(Change::payload_length);
-    if payload == expected.map(|length| length as usize) {
+    let is_for_head = matches!(request.change, Some(Change::Update(Update::Scatter { .. })));
+    if payload == expected.map(|length| length as usize) && !is_for_head {
         return Ok(());
     }
     let why = format!("{:?} with a payload of {payload:?} bytes", request.change);

@@ -62,10 +62,12 @@ async fn read(
     )
     .await?;
     let read = read_range(node, mode, item, incoming).await;
-    counted(match mode {
+    let read = match mode {
         ReadMode::Linearizable => check_layer(node, item, is_frozen, read).await,
         ReadMode::Uncommitted | ReadMode::Stored => read,
-    })
+    };
+    count([&read].into_iter());
+    read
 }
 
 /// Tells a client that its stack is old (protocol LY9). The marker is looked up last, because it is
@@ -110,10 +112,8 @@ fn check_capability(node: &Node, item: &ReadItem, incoming: &Incoming) -> Result
     }
 }
 
-fn counted(result: Result<ReadDone, Status>) -> Result<ReadDone, Status> {
-    let bytes = result.as_ref().map_or(0, |done| u64::from(done.length));
-    metrics::read(result.as_ref().err().map(|status| status.code), bytes);
-    result
+fn count<'a>(results: impl Iterator<Item = &'a Result<ReadDone, Status>>) {
+    metrics::read(results.map(|it| it.as_ref().map(|done| done.length).map_err(|it| it.code)));
 }
 
 async fn read_range(
@@ -257,7 +257,7 @@ async fn permit<'a>(
 ) -> Result<Option<Permit<'a>>, Status> {
     let permit = disk
         .queue
-        .enter(&node.env, incoming.sharer(), incoming.caller.client, cost)
+        .enter_read(&node.env, incoming.sharer(), incoming.caller.client, cost)
         .await;
     // The head of a long queue is always close to its deadline. If such reads were begun, the disk
     // would work mostly for callers that have given up.

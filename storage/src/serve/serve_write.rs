@@ -18,7 +18,7 @@ use types::{
     version::ChainVersion,
 };
 
-use super::{change, forwarder::NewVersion, gone};
+use super::{change, forwarder::NewVersion, gone, scatter};
 use crate::{
     metrics,
     node::Node,
@@ -76,6 +76,7 @@ async fn admit(
     )?;
     let payload = check_payload(payload, item.checksum)?;
     let bytes = payload.as_ref().map_or(0, |payload| payload.len());
+    let bytes = bytes + scatter::added_bytes(&item, bytes);
     let _share = node
         .forward_budget
         .take(view.behind(target.id), bytes, sharer)?;
@@ -225,7 +226,7 @@ async fn run(
             } => break (version, had_pending),
         };
     };
-    let new = NewVersion {
+    let mut new = NewVersion {
         sharer,
         chunk: item.chunk,
         chunk_size: item.chunk_size,
@@ -235,6 +236,7 @@ async fn run(
         payload,
         checksum: item.checksum,
     };
+    scatter::fill(node, target, &mut new).await?;
     change::make(node, target, &new, had_pending, deadline).await
 }
 

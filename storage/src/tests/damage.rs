@@ -21,7 +21,7 @@ use types::{
 use super::cluster::{Cluster, SMALL_UPDATE_BYTES, chunk};
 
 /// Content that starts with these bytes, and is long enough for a slot.
-fn content(start: &[u8]) -> Vec<u8> {
+pub(super) fn content(start: &[u8]) -> Vec<u8> {
     let mut content = start.to_vec();
     content.resize(SMALL_UPDATE_BYTES as usize + 5000, 7);
     content

@@ -6,7 +6,7 @@ Starts a cluster in the new directory DIR (three replicas, TCP, a trusted networ
 
   native                 allocations, readings of the clock, context switches, requests, commits; CPU time as a hint
   strace                 system calls and requests of FUSE, one role at a time
-  mount, meta, storage   instructions in user space, with this role under callgrind; `storage` is the sum of three nodes
+  mount, meta, storage   instructions in user space, with this role under callgrind; `storage` is the sum of all nodes
 
 What a role does when idle is subtracted, and its background work of the next second is included. Timers make a slow role share less
 work, so compare instructions only at a similar number of commits, which is printed with them. Valgrind has no AVX-512, so checksums
@@ -65,6 +65,7 @@ def main():
     parser.add_argument("--passes", default="native,strace,mount,meta,storage")
     parser.add_argument("--layers", action="store_true", help="also print the instructions of each layer, and each kind of call")
     parser.add_argument("-o", dest="options", action="append", default=[], help="an option of the mount, such as dirsync")
+    parser.add_argument("--nodes", type=int, default=3, help="the number of storage nodes (3)")
     args = parser.parse_args()
     names, passes, results = args.loads.split(","), args.passes.split(","), {}
     if unknown := (set(names) - set(LOADS)) | (set(passes) - {"native", "strace", *ROLES}):
@@ -73,7 +74,7 @@ def main():
         parser.error(f"{args.dir} exists; name a new directory")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     os.makedirs(args.dir)
-    cluster = Cluster(os.path.realpath(args.dir), args.options, callers=80 if args.layers else 0)
+    cluster = Cluster(os.path.realpath(args.dir), args.options, callers=80 if args.layers else 0, nodes=args.nodes)
     runs = [(None, lambda work: native(cluster, work))] if "native" in passes else []
     runs += [(None, lambda work, role=role: strace(cluster, role, work)) for role in ROLES if "strace" in passes]
     runs += [(role, lambda work, role=role: callgrind(cluster, role, work)) for role in ROLES if role in passes]

@@ -24,8 +24,9 @@ LAYERS = [(name, re.compile(pattern)) for name, pattern in [
     ("LSM", r"^<?(fjall|lsm_tree|crossbeam_skiplist)::"),
     ("runtime", r"^<?(tokio::(runtime|sync|net|io)|mio)::|::first_poll::"),
 ]]
-# Probes connect every few seconds, which is too rare and too large to be subtracted as a rate.
-PROBES = re.compile(r"::prober::|::greeting::|::handshakes::|ConnectOptions::connect|TlsSocket::open|common::http::")
+# Probes connect every few seconds, which is too rare and too large to be subtracted as a rate. Without stacks, only the
+# functions of their key exchange can be told apart.
+PROBES = re.compile(r"25519|^(ge|fe)_|^table_select|_sha256_block|::prober::|::greeting::|::handshakes::|ConnectOptions::connect|TlsSocket::open|common::http::")
 CRATE = re.compile(r"^<?(fuse\w*|ring_server|files|handover|client|discovery|net|role|meta|kv|storage|engine)::")
 
 

@@ -100,14 +100,15 @@ class Process:
 
 
 class Cluster:
-    def __init__(self, top, mount_options, callers):
+    def __init__(self, top, mount_options, callers, nodes):
+        self.nodes = nodes
         self.mount_options, self.callers = ",".join(["threads=2,ring_threads=2,poll_us=0", *mount_options]), callers
         self.top, self.data, self.point, self.processes = top, top + "/cluster", top + "/cluster/mnt", []
 
     def make(self):
         dev = lambda *words: subprocess.run([PROGRAM, "dev", *words, "--data", self.data], check=True, stdout=subprocess.DEVNULL)
         try:
-            dev("up", "--kv", "chains", "--transport", "tcp", "--trusted-network")
+            dev("up", "--storage", str(self.nodes), "--kv", "chains", "--transport", "tcp", "--trusted-network")
             os.mkdir(self.point + "/small")
             for group in range((FILES + WARM_UP) // GROUP):
                 create(self.point + "/small", group, CONTENT)
@@ -128,9 +129,9 @@ class Cluster:
             for path in sorted(glob.glob(f"{self.data}/{role}-*/config.toml")):
                 admin = re.search(r'admin_listen = "(.*)"', open(path).read())[1]
                 self.processes.append(Process(self.top, path.split("/")[-2], admin, [role, "--config", path], callers.get(role)))
-        until(lambda: all(it.is_ready() for it in self.processes), "the start of the servers")
+        until(lambda: all(it.is_ready() for it in self.processes), "the start of the servers", 120 + 5 * self.nodes)
         chains = [PROGRAM, "admin", "--cluster", self.data + "/cluster.toml", "chain", "list"]
-        until(lambda: not re.search("offline|syncing|waiting|last", subprocess.check_output(chains, text=True), re.I), "the resync")
+        until(lambda: not re.search("offline|syncing|waiting|last", subprocess.check_output(chains, text=True), re.I), "the resync", 120 + 5 * self.nodes)
         with socket.create_server(("127.0.0.1", 0)) as free:
             admin = "127.0.0.1:%d" % free.getsockname()[1]
         mount = ["mount", self.point, "--cluster", self.data + "/cluster.toml", "--foreground", "--admin-listen", admin,

@@ -11,7 +11,7 @@ use ::tests::run;
 use common::{
     buf::BufPool,
     env::{Env, Instant},
-    health::{self, Health},
+    http::health::{self, Health},
     shutdown::Shutdown,
 };
 use discovery::{ClusterConfig, MgmtdClient, RoutingCache};

@@ -80,7 +80,7 @@ impl World {
             let buffers = buffers.clone();
             async move {
                 let source = match incoming.source_length(BulkIndex(0)) {
-                    Some(_) => incoming.pull(BulkIndex(0)).await?.len() as u64,
+                    Some(_) => incoming.pull(BulkIndex(0))?.len() as u64,
                     None => number,
                 };
                 if let Some(length) = incoming.destination_length(BulkIndex(0)) {

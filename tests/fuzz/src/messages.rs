@@ -70,7 +70,7 @@ messages! {
     meta::ProvideTree, meta::FindInnerTree, meta::RaiseLimits, meta::RemoveInnerTree,
     meta::Thaw, meta::ShareLayers, meta::GetLayerCapability, meta::IsLayerUsed,
     meta::FindGone, storage::RemoveFiles, manager::RaiseStoreCount, storage::SealLayers,
-    manager::SendFilesets, manager::ClaimNode, manager::PassOn,
+    manager::SendFilesets, manager::SendFloods, manager::ClaimNode, manager::PassOn,
     meta::SetFileset, meta::GetFileset, meta::RemoveFileset, meta::ListFilesets, meta::CreateSnapshot, meta::RemoveSnapshot,
     meta::ListSnapshots, meta::DiffSnapshots, meta::BeginClone, meta::ContinueClone, meta::ProvideClone,
     meta::ListTrash, meta::RestoreTrash, meta::RestoreSnapshot, meta::EmptyTrash,

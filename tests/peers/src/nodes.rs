@@ -90,7 +90,7 @@ async fn update(
     }
     for item in &request.updates {
         let payload = match item.payload {
-            Some(source) => incoming.pull(source).await?.to_vec(),
+            Some(source) => incoming.pull(source)?.to_vec(),
             None => Vec::new(),
         };
         let mut disk = disk.lock();
@@ -144,6 +144,7 @@ fn apply(disk: &mut Disk, item: &UpdateItem, payload: &[u8]) -> Result<UpdateDon
             content.truncate(length as usize);
             content
         }
+        Update::Scatter { .. } => unreachable!("these nodes have no manager that names a level"),
         Update::Remove => {
             disk.chunks.remove(&item.chunk);
             &mut Vec::new()

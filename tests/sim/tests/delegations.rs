@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use common::testing::{by_effort, seed_or};
+use common::{
+    env::Mistake,
+    testing::{by_effort, seed_or},
+};
 use sim::{
     Report,
     directed::delegations::{
         Setup,
         faults::{self, Fault},
-        races,
+        locks, races,
         twins::{self, Variant},
     },
 };
@@ -143,4 +146,13 @@ fn a_sample_of_seeds_fences_the_loser_of_a_name_and_saves_its_files() {
         &[Setup::Embedded, Setup::Shared, Setup::Granted],
         Fault::LostName,
     );
+}
+
+/// Checks protocol LE9.
+#[test]
+fn the_next_owner_of_a_lock_sees_what_a_mount_with_all_locks_has_written() {
+    sample(3, &STORES, |seed, setup| locks::run(seed, setup, None));
+    let planted = locks::run(1, Setup::Embedded, Some(Mistake::ReturnEarly));
+    let found = planted.violations.join("\n");
+    assert!(found.contains("misses a write"), "{found}");
 }

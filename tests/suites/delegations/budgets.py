@@ -144,9 +144,6 @@ def table(policies, cluster):
         # Such a batch can come between the close of a file and its rename, which then waits for the log and for a commit.
         late = min(further, requests["meta.rename"])
         awaited, requests = Counter(awaited) - Counter({"meta.rename": late, "meta.write_back": late}), requests - Counter({"meta.rename": late})
-        if name == "unzip" and "acl" in policies:
-            # Its chmod of each directory takes a right from the user of the ACL, so it waits for the log and for a commit (protocol DG4).
-            limits = [round(limit + extra / FILES_PER_DIRECTORY, 2) for limit, extra in zip(limits, (2, 2, 0))]
         counts = [awaited, *({method: it for method, it in requests.most_common() if method.startswith(role)} for role in ("meta.", "storage."))]
         figures = [sum(it.values()) / FILES for it in counts]
         print(f"  | {name} | {' | '.join(f'{it:.3f} of {limit}' + ' MISSED' * (it > limit) for it, limit in zip(figures, limits))} |")

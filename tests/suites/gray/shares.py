@@ -6,15 +6,17 @@ usage: shares.py FILE LIBRARY USER DEPTH BYTES WARM_UP_SECONDS
 
 import ctypes
 import json
+import mmap
 import os
 import random
+import statistics
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 from load import LIBRARY, content
-from suite import IS_LONG, PYTHON, admin, put
+from suite import IS_LONG, PYTHON, admin, put, status, until
 
 LENGTH = 16 << 20
 
@@ -65,6 +67,44 @@ def floods(world):
         yield "the disks have worked for reads that were given up"
 
 
+def neighbour(world):
+    """One user floods disks of 10 MB/s from one host, and works on another one."""
+
+    def medians():
+        file, times = os.open(quiet / "small", os.O_RDWR | os.O_DIRECT), {name: [] for name in calls}
+        for _ in range(40):
+            for name, call in calls.items():
+                began = time.monotonic()
+                call(file)
+                times[name].append(time.monotonic() - began)
+        os.close(file)
+        return {name: statistics.median(it) for name, it in times.items()}
+
+    def note():
+        return next((it["text"] for it in json.loads(status("--json"))["checks"] if it["id"] == "disk-flooded"), None)
+
+    (loud, quiet), block = (it.dir for it in world.mounts), mmap.mmap(-1, 4096)
+    calls = {
+        "a read": lambda file: os.preadv(file, [block], random.randrange(1, 256) * 4096),
+        "a synced write": lambda file: (os.pwritev(file, [block], 0), os.fsync(file)),
+        "a create": lambda _: (quiet / str(time.monotonic_ns())).touch(),
+    }
+    put(loud / "file", content(0, LENGTH))
+    put(quiet / "small", content(1, 1 << 20))
+    with world.repairs:
+        for host in world.storage:
+            host.throttle(rbps=10**7, wbps=10**7)
+        before = medians()
+        program = subprocess.Popen([*world.mounts[0].enter, PYTHON, __file__, loud / "file", LIBRARY, "0", "512", str(32 << 10), "60"])
+        world.repairs.callback(program.kill)
+        text, after = until("the note", note, pause=0.5), medians()
+    until("the end of the note", lambda: not note(), pause=0.5)
+    if "user 0 on" not in text or loud.name not in text:
+        yield f"the note names another user or mount: {text}"
+    ratios = ", ".join(f"{name} {after[name] / before[name]:.1f}" for name in calls)
+    print(f"| Another host of the same user works beside a flood of disks of 10 MB/s | times as long: {ratios} | disk-flooded: {text} |")
+
+
 def disk_burst(world):
     """Programs write at once what the disks need 10 s or 2 minutes for."""
     length, chains, before = (80 if IS_LONG else 7) << 20, admin("chain", "list"), sum(it.received() for it in world.storage)
@@ -94,6 +134,6 @@ def hot_file(world):
     print("| Two mounts overload the machine with one hot chunk | | nothing is set aside |")
 
 
-ALL = {"floods": floods, "hot-file": hot_file, "disk-burst": disk_burst}
+ALL = {"floods": floods, "neighbour": neighbour, "hot-file": hot_file, "disk-burst": disk_burst}
 if __name__ == "__main__":
     flood(*sys.argv[1:3], *map(int, sys.argv[3:]))

@@ -32,15 +32,15 @@ def awaited(cluster):
     return {it: cluster.metric("mount", "client_awaited_requests_total", f'"meta.{it}"') for it in CHANGES}
 
 
-def expect(cluster, name, budget, count, work, closes):
-    """`closes` is the number of files whose sessions end in the background."""
+def expect(cluster, name, budget, count, work, closes, least=1):
+    """`closes` is the number of files whose sessions end in the background. The work waits for `least` commits or more."""
     commits = lambda: cluster.metric("meta", "kv_commits_total")
     before, began, all_before = awaited(cluster), time.monotonic(), commits()
     work()
     waits = {reason: it - before[reason] for reason, it in awaited(cluster).items() if it > before[reason]}
     others = max(0, commits() - all_before - sum(waits.values()) - closes) / (time.monotonic() - began)
     print(f"  {name}: waits for {sum(waits.values()) / count:.2f} commits; {others:.0f} others a second")
-    assert 0 < sum(waits.values()) <= budget * count and others <= 100, waits
+    assert least <= sum(waits.values()) <= budget * count and others <= 100, waits
 
 
 def make_sources():
@@ -74,7 +74,8 @@ def programs():
                     (top / str(number)).mkdir()
                     if top == managed:
                         penstock("snapshot", "create", managed, f"before-{number}")
-                    expect(cluster, f"{store}, {top.name}, {name}", budget, FILES, lambda: run("sh", "-c", command, top / str(number)), FILES)
+                    # In a delegated directory, a program may wait for no commit at all.
+                    expect(cluster, f"{store}, {top.name}, {name}", budget, FILES, lambda: run("sh", "-c", command, top / str(number)), FILES, 0)
                     assert contents(top / str(number)) == contents(Path("tree"))
 
 

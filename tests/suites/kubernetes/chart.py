@@ -1,11 +1,13 @@
 """The image, and the chart on a real API server, with the commands of the book (protocol KU19, KU21, KU23, KU25)."""
 
 import ctypes
+import errno
 import json
 import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import time
 import types
@@ -187,6 +189,7 @@ def test_helm_refuses_wrong_values_and_renders_no_secret(world):
     subprocess.run(["kubectl", "apply", "--dry-run=server", "--warnings-as-errors", "-f", "-"], input=first, text=True, check=True, stdout=subprocess.DEVNULL)
     assert "--bootstrap --no-start --trusted-network" in first
     assert first.count("kind: NetworkPolicy") == first.count('from: [{"podSelector":{}}]') == 2
+    assert "--admin-listen=$(IP):7412" in run("helm", "template", "all", CHART, "--set", "image=x,storage.openAdminPort=true")
     with_snapshots = run("helm", "template", "all", CHART, "--set", "image=x,snapshots=true")
     for part in ["name: snapshotter", "volumesnapshotcontents", "kind: VolumeSnapshotClass"]:
         assert part in with_snapshots and part not in first, part
@@ -203,6 +206,13 @@ def test_install(world):
     assert sorted(secrets()) == ["penstock-key", "penstock-meta-invitation", "penstock-mgmtd-invitation", "penstock-storage-invitation"]
     restarted = [it.log.name for pod in world.kubelet.pods.values() for it in pod.containers.values() if it.starts > 1]
     assert not restarted, restarted
+
+
+def test_the_network_does_not_reach_the_admin_port_of_a_storage_node(world):
+    pod = world.kubelet.find("penstock-storage-0")
+    for address, expected in (pod.loopback, 0), (pod.ip, errno.ECONNREFUSED):
+        with socket.socket() as connection:
+            assert connection.connect_ex((address, 7412)) == expected
 
 
 def test_an_invitation_that_is_gone_is_replaced(world):

@@ -82,6 +82,7 @@ class Container:
             script += [f"mount -o remount,bind,ro {at}"] * it.get("readOnly", False)
         script += ["mount -o remount,bind,ro ."] * context.get("readOnlyRootFilesystem", False)
         words = [re.sub(r"\$\((\w+)\)", lambda it: environment[it[1]], word) for word in self.spec["command"] + self.spec.get("args", [])]
+        words = [word.replace("=127.0.0.1:", f"={pod.loopback}:") for word in words]
         script.append(shlex.join(["exec", "chroot", ".", *self.rights(context), *words]))
         pids = [] if pod.spec.get("hostPID") else ["--pid", "--fork"]
         with self.log.open("a") as log:
@@ -109,7 +110,8 @@ class Container:
             return not os.path.samefile(f"/proc/{self.pid()}/root", "/") and self.execute(probe["exec"]["command"]).returncode == 0
         if "httpGet" in probe:
             port = next(it["containerPort"] for it in self.spec["ports"] if it["name"] == probe["httpGet"]["port"])
-            urllib.request.urlopen(f"http://{self.pod.ip}:{port}{probe['httpGet']['path']}", timeout=probe["timeoutSeconds"]).close()
+            host = {None: self.pod.ip, "127.0.0.1": self.pod.loopback}[probe["httpGet"].get("host")]
+            urllib.request.urlopen(f"http://{host}:{port}{probe['httpGet']['path']}", timeout=probe["timeoutSeconds"]).close()
         return True
 
     def signal(self, number):
@@ -125,6 +127,8 @@ class Pod:
         self.name, self.namespace, self.node = pod["metadata"]["name"], pod["metadata"]["namespace"], self.spec["nodeName"]
         self.path, self.root = f"/api/v1/namespaces/{self.namespace}/pods/{self.name}", Path(self.node).absolute()
         self.ip = f"10.77.1.{self.node[4:]}" if self.spec.get("hostNetwork") else f"10.77.{2 + self.number // 250}.{1 + self.number % 250}"
+        # All machines share one network namespace, so each has another loopback address.
+        self.loopback = f"127.0.1.{self.node[4:]}"
         self.sidecars = {it["name"]: it for it in self.spec["containers"] if "/sig-storage/" in it["image"]}
         self.containers = {it["name"]: Container(self, it) for it in self.spec["containers"] if it["name"] not in self.sidecars}
         self.volumes, self.published, self.status, self.is_deleted, self.waits_for = {}, [], None, False, None

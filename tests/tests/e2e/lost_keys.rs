@@ -50,6 +50,10 @@ fn the_key_of_a_manager_makes_a_new_admin_and_changes_are_logged_by_name() {
     fs::write(path("stolen"), stolen).expect("a file can be written");
     recover("stolen", "eve").expect_error(1, &[]);
     assert!(!cluster.dir().join("eve.toml").exists());
+    let joining = config.replace("node_id = ", "node_id = 77 # ");
+    fs::write(path("joining"), joining).expect("a file can be written");
+    recover("joining", "early").expect_error(1, &["manager 77 is not a member"]);
+    assert!(!cluster.dir().join("early.toml").exists());
     // Two of them do not lead.
     for (dir, name) in [("mgmtd-1", "a"), ("mgmtd-2", "b"), ("mgmtd-3", "ada")] {
         recover(dir, name).expect_ok("access recover");

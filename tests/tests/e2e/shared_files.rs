@@ -11,7 +11,7 @@ use std::{
 
 use common::{env::Instant, sync::Mutex};
 use rustix::fs::{FlockOperation, fcntl_lock};
-use tests::{cluster::Cluster, run, second_mount::SecondMount, wait};
+use tests::{cluster::Cluster, metrics, run, second_mount::SecondMount, wait};
 
 /// The smallest possible value, so that the files have several chunks.
 const CHUNK_SIZE: &str = "64KiB";
@@ -198,4 +198,40 @@ fn two_hosts_share_files_without_losing_data() {
     follow(mounts);
     rename(mounts);
     lock(mounts);
+}
+
+/// Checks protocol W16.
+#[test]
+fn interleaved_records_share_updates_and_keep_the_bytes_between_them() {
+    const RECORD: usize = 100;
+    const RECORDS: usize = 20_000;
+    let cluster = Cluster::up(&[]);
+    let second = SecondMount::new(&cluster);
+    let updates = || {
+        let nodes = (1..=3).map(|it| cluster.service(&format!("storage-{it}")).admin_address);
+        let counts = nodes.map(|it| metrics::sum(&it, "penstock_storage_updates_total"));
+        counts.sum::<f64>()
+    };
+    // Each third record stays as it was. The file ends earlier, so some of these are zeros.
+    let mut expected = vec![9; RECORD * RECORDS / 2];
+    fs::write(cluster.mount().join("records"), &expected).expect("it can be written");
+    expected.resize(RECORD * RECORDS, 0);
+    let before = updates();
+    let mounts = [cluster.mount(), second.path().to_owned()];
+    for (writer, mount) in mounts.iter().enumerate() {
+        let file = File::options().write(true).open(mount.join("records"));
+        let file = file.expect("it can be opened");
+        for start in (writer * RECORD..expected.len()).step_by(3 * RECORD) {
+            let record = &mut expected[start..start + RECORD];
+            record.fill(byte(writer, 0, start));
+            let written = file.write_all_at(record, start as u64);
+            written.expect("it can be written");
+        }
+        file.sync_all().expect("it can be synced");
+    }
+    let count = updates() - before;
+    assert!(count < 1000.0, "{count} updates for 13,334 records");
+    for mount in mounts {
+        assert!(fs::read(mount.join("records")).expect("it can be read") == expected);
+    }
 }

@@ -36,6 +36,32 @@ for path in paths:
     assert not wrong, (len(wrong), wrong[:5])
 ";
 
+/// Two hosts change thousands of interleaved records of a mapped file, and write them back at the
+/// same moment.
+const INTERLEAVED: &str = r"
+import mmap, multiprocessing, os, sys
+RECORDS, LENGTH = 6000, 100
+paths = [os.path.join(mount, 'interleaved') for mount in sys.argv[1:3]]
+context = multiprocessing.get_context('fork')
+both = context.Barrier(2, timeout=60)
+def change(host):
+    with open(paths[host], 'r+b') as file, mmap.mmap(file.fileno(), 0) as array:
+        for n in range(host, RECORDS, 2):
+            array[n * LENGTH:(n + 1) * LENGTH] = b'ab'[host:host + 1] * LENGTH
+        both.wait()
+        array.flush()
+for _ in range(5):
+    with open(paths[0], 'wb') as file:
+        file.write(b'.' * RECORDS * LENGTH)
+    hosts = [context.Process(target=change, args=(host,)) for host in (0, 1)]
+    [host.start() for host in hosts]
+    [host.join() for host in hosts]
+    assert [host.exitcode for host in hosts] == [0, 0]
+    for path in paths:
+        found = open(path, 'rb').read()
+        assert found == (b'a' * LENGTH + b'b' * LENGTH) * (RECORDS // 2), found.count(b'.')
+";
+
 /// A host has the last page of a file in a mapping and changes its beginning. Meanwhile the other
 /// one appends to the file.
 const APPENDED_TO_A_MAPPING: &str = r"
@@ -195,6 +221,7 @@ fn two_hosts_do_not_damage_what_the_other_one_uses() {
     let mounts = [&cluster.mount(), second.path()].map(|mount| mount.display().to_string());
     for script in [
         ROWS,
+        INTERLEAVED,
         APPENDED_TO_A_MAPPING,
         COUNTED,
         LOCK_FILES,

@@ -8,6 +8,7 @@ use mgmtd::MgmtdConfig;
 use net::protection::SecretKey;
 use types::{
     access::without_key,
+    id::NodeId,
     rpc::{
         access::RecoverAdminRequest,
         mgmtd::{GetManagers, RecoverAdmin},
@@ -22,8 +23,14 @@ pub(super) async fn run(env: &Env, args: &AccessRecoverArgs, json: bool) -> anyh
     if args.file.exists() {
         bail!("{file} exists already; choose another file");
     }
-    let cluster = connect_as_manager(env, args)?;
+    let (cluster, own) = connect_as_manager(env, args)?;
     let members = cluster.ask::<GetManagers>(&()).await?.members;
+    // Until it has copied the log, it knows no members or former ones, which the file would name.
+    if !members.iter().any(|(id, _)| *id == own) {
+        bail!(
+            "manager {own} is not a member of the group yet; try again when it has joined, or use another manager"
+        );
+    }
     let key = SecretKey::generate()?;
     let public = key.public()?;
     let config = ClusterConfig {
@@ -56,8 +63,8 @@ pub(super) async fn run(env: &Env, args: &AccessRecoverArgs, json: bool) -> anyh
     Ok(())
 }
 
-/// Connects with the key of the manager, to the managers of its configuration.
-fn connect_as_manager(env: &Env, args: &AccessRecoverArgs) -> anyhow::Result<Cluster> {
+/// Connects with the key of the manager, to the managers of its configuration. Also returns its id.
+fn connect_as_manager(env: &Env, args: &AccessRecoverArgs) -> anyhow::Result<(Cluster, NodeId)> {
     let path = if args.dir.is_file() {
         args.dir.clone()
     } else {
@@ -86,5 +93,6 @@ fn connect_as_manager(env: &Env, args: &AccessRecoverArgs) -> anyhow::Result<Clu
         mgmtd: [own].into_iter().chain(members.into_values()).collect(),
         key: Some(key).into(),
     };
-    Cluster::with_config(env, config, &path)
+    let cluster = Cluster::with_config(env, config, &path)?;
+    Ok((cluster, NodeId(manager.node_id)))
 }

@@ -3,12 +3,17 @@
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
 
 use super::shrink_sparse;
 use client::{MetaLeases, Since};
-use common::{config::memory::scaled, env::Instant, sync::Mutex};
+use common::{
+    config::memory::scaled,
+    env::Instant,
+    sync::{Mutex, Sharded},
+};
 use rustc_hash::FxHashMap;
 use types::{
     dentry::{NAME_LENGTH_MAX, Name, flaw_of_name},
@@ -48,14 +53,17 @@ pub(crate) struct Names {
 #[derive(Debug)]
 pub struct NameCache {
     leases: MetaLeases,
-    names: Mutex<Table>,
+    /// By directory.
+    shards: Sharded<Mutex<Table>>,
+    /// The sum of their counts.
+    count: AtomicUsize,
+    /// The count after the last sweep.
+    kept: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     count: usize,
-    /// The count after the last sweep.
-    kept: usize,
     directories: FxHashMap<InodeId, Directory>,
 }
 
@@ -87,8 +95,23 @@ impl NameCache {
     pub(crate) fn new(leases: &MetaLeases) -> Self {
         Self {
             leases: leases.clone(),
-            names: Mutex::default(),
+            shards: Sharded::default(),
+            count: AtomicUsize::new(0),
+            kept: AtomicUsize::new(0),
         }
+    }
+
+    fn shard(&self, directory: InodeId) -> &Mutex<Table> {
+        self.shards.of(directory.0)
+    }
+
+    /// Makes a change after which a shard may have another count.
+    fn change(&self, shard: &Mutex<Table>, change: impl FnOnce(&mut Table)) {
+        let table = &mut *shard.lock();
+        let before = table.count;
+        change(table);
+        self.count
+            .fetch_add(table.count.wrapping_sub(before), Relaxed);
     }
 
     /// What a name leads to: `Some(None)` if it does not exist, and `None` if the metadata server
@@ -105,7 +128,7 @@ impl NameCache {
             return None;
         }
         let (found, since) = {
-            let names = self.names.lock();
+            let names = self.shard(directory).lock();
             let known = names.directories.get(&directory)?;
             match known.names.get(name) {
                 Some(known) => *known,
@@ -128,7 +151,10 @@ impl NameCache {
 
     /// Forgets all names.
     pub fn clear(&self) {
-        *self.names.lock() = Table::default();
+        for shard in self.shards.all() {
+            self.change(shard, |table| *table = Table::default());
+        }
+        self.kept.store(0, Relaxed);
     }
 
     /// Does the same as `knows`, also without leases.
@@ -142,29 +168,34 @@ impl NameCache {
         if flaw_of_name(name).is_some() {
             return;
         }
-        let mut names = self.names.lock();
-        if names.count >= scaled(NAMES_MAX) {
-            *names = Table::default();
-        } else if names.count >= 2 * names.kept + SWEEP_AFTER {
-            self.sweep(&mut names, directory);
+        let count = self.count.load(Relaxed);
+        if count >= scaled(NAMES_MAX) {
+            self.clear();
+        } else if count >= 2 * self.kept.load(Relaxed) + SWEEP_AFTER {
+            // So that other threads do not begin to sweep too.
+            self.kept.store(count, Relaxed);
+            for shard in self.shards.all() {
+                self.change(shard, |table| self.sweep(table, directory));
+            }
+            self.kept.store(self.count.load(Relaxed), Relaxed);
         }
-        let known = names.directories.entry(directory).or_default();
-        if known.names.insert(name.into(), (inode, since)).is_none() {
-            names.count += 1;
-        }
+        self.change(self.shard(directory), |names| {
+            let known = names.directories.entry(directory).or_default();
+            if known.names.insert(name.into(), (inode, since)).is_none() {
+                names.count += 1;
+            }
+        });
     }
 
     /// Notes that all names of a directory are known now, for example none because it was made
     /// here.
     pub(crate) fn made(&self, directory: InodeId, since: Since) {
         if self.leases.are_granted() {
-            let mut names = self.names.lock();
-            names.count += 1;
-            names
-                .directories
-                .entry(directory)
-                .or_default()
-                .complete_since = Some(since.with_own_changes());
+            self.change(self.shard(directory), |names| {
+                names.count += 1;
+                let known = names.directories.entry(directory).or_default();
+                known.complete_since = Some(since.with_own_changes());
+            });
         }
     }
 
@@ -173,7 +204,7 @@ impl NameCache {
         if !self.leases.are_granted() {
             return false;
         }
-        let mut names = self.names.lock();
+        let mut names = self.shard(directory).lock();
         let Some(known) = names.directories.get_mut(&directory) else {
             return false;
         };
@@ -191,7 +222,7 @@ impl NameCache {
         if !self.leases.are_granted() {
             return false;
         }
-        let mut names = self.names.lock();
+        let mut names = self.shard(directory).lock();
         let Some(known) = names.directories.get_mut(&directory) else {
             return false;
         };
@@ -212,7 +243,7 @@ impl NameCache {
 
     /// Notes that the next names were asked for.
     pub(crate) fn got_ahead(&self, directory: InodeId) {
-        if let Some(known) = self.names.lock().directories.get_mut(&directory) {
+        if let Some(known) = self.shard(directory).lock().directories.get_mut(&directory) {
             known.is_ahead = false;
         }
     }
@@ -229,38 +260,39 @@ impl NameCache {
             .iter()
             .map(|(name, _)| self.find(directory, name).is_some())
             .collect();
+        if self.count.load(Relaxed) + all.names.len() >= scaled(NAMES_MAX) {
+            self.clear();
+        }
         // All at once: if the table were emptied in between, names would seem to be missing.
-        let names = &mut *self.names.lock();
-        if names.count + all.names.len() >= scaled(NAMES_MAX) {
-            *names = Table::default();
-        }
-        let known = names.directories.entry(directory).or_default();
-        let (is_exact, before) = (is_exact(), known.names.len());
-        if is_exact {
-            let fact = |name: &[u8]| Fact::Name(directory, name.to_vec());
-            known
-                .names
-                .retain(|name, (_, since)| !self.leases.is_outdated(&fact(name), *since));
-            names.count = names.count.saturating_sub(before - known.names.len());
-        }
-        for ((name, inode), is_known) in all.names.into_iter().zip(is_known) {
-            match known.names.entry(name.into()) {
-                // What a program has changed here may be newer than the listing.
-                Entry::Occupied(_) if is_known => {}
-                Entry::Occupied(mut old) => drop(old.insert((Some(inode), since))),
-                Entry::Vacant(new) => {
-                    new.insert((Some(inode), since));
-                    names.count += 1;
+        self.change(self.shard(directory), |names| {
+            let known = names.directories.entry(directory).or_default();
+            let (is_exact, before) = (is_exact(), known.names.len());
+            if is_exact {
+                let fact = |name: &[u8]| Fact::Name(directory, name.to_vec());
+                known
+                    .names
+                    .retain(|name, (_, since)| !self.leases.is_outdated(&fact(name), *since));
+                names.count = names.count.saturating_sub(before - known.names.len());
+            }
+            for ((name, inode), is_known) in all.names.into_iter().zip(is_known) {
+                match known.names.entry(name.into()) {
+                    // What a program has changed here may be newer than the listing.
+                    Entry::Occupied(_) if is_known => {}
+                    Entry::Occupied(mut old) => drop(old.insert((Some(inode), since))),
+                    Entry::Vacant(new) => {
+                        new.insert((Some(inode), since));
+                        names.count += 1;
+                    }
                 }
             }
-        }
-        known.fetched = Some(since.asked);
-        known.complete_since = Some(if is_exact {
-            since.with_own_changes()
-        } else {
-            since
+            known.fetched = Some(since.asked);
+            known.complete_since = Some(if is_exact {
+                since.with_own_changes()
+            } else {
+                since
+            });
+            names.count += 1;
         });
-        names.count += 1;
     }
 
     /// All names of a directory in byte order, if they are known and at most `count_max`.
@@ -269,7 +301,7 @@ impl NameCache {
         directory: InodeId,
         count_max: usize,
     ) -> Option<Vec<(Vec<u8>, InodeId)>> {
-        let names = self.names.lock();
+        let names = self.shard(directory).lock();
         let known = names.directories.get(&directory)?;
         known
             .complete_since
@@ -301,12 +333,16 @@ impl NameCache {
 
     /// When a server was last asked for all names of a directory.
     pub(crate) fn fetched(&self, directory: InodeId) -> Option<Instant> {
-        self.names.lock().directories.get(&directory)?.fetched
+        self.shard(directory)
+            .lock()
+            .directories
+            .get(&directory)?
+            .fetched
     }
 
     /// Whether all names of a directory were known at some time.
     pub(crate) fn was_listed(&self, directory: InodeId) -> bool {
-        let names = self.names.lock();
+        let names = self.shard(directory).lock();
         names
             .directories
             .get(&directory)
@@ -316,7 +352,7 @@ impl NameCache {
     /// What the known names of a directory have led to, in the order of the names. Empty for a
     /// large directory.
     pub(crate) fn inodes_in(&self, directory: InodeId) -> Vec<InodeId> {
-        let names = self.names.lock();
+        let names = self.shard(directory).lock();
         let known = names
             .directories
             .get(&directory)
@@ -329,11 +365,12 @@ impl NameCache {
 
     /// Forgets the names of a directory that is removed.
     pub(crate) fn forget(&self, directory: InodeId) {
-        let names = &mut *self.names.lock();
-        let known = names.directories.remove(&directory);
-        names.count = names
-            .count
-            .saturating_sub(known.map_or(0, |it| it.names.len()));
+        self.change(self.shard(directory), |names| {
+            let known = names.directories.remove(&directory);
+            names.count = names
+                .count
+                .saturating_sub(known.map_or(0, |it| it.names.len()));
+        });
     }
 
     /// Notes the end of a change of a name that was made here. `inode` is what it leads to now.
@@ -380,7 +417,6 @@ impl NameCache {
             table.count += known.names.len() + usize::from(is_new);
             !known.names.is_empty() || is_new || *id == in_use
         });
-        table.kept = table.count;
         shrink_sparse(&mut table.directories);
     }
 }
@@ -407,8 +443,8 @@ mod tests {
                 leases.notify(vec![Fact::Name(id, b"evicted".to_vec())]);
                 assert_eq!(names.find(DIRECTORY, b"late"), None);
             }
-            let table = names.names.lock();
-            assert!(table.count.max(table.directories.len()) < SWEEP_AFTER + 10);
+            let directories = names.shards.all().map(|it| it.lock().directories.len());
+            assert!(names.count.load(Relaxed).max(directories.sum()) < SWEEP_AFTER + 10);
         }
     }
 
@@ -456,7 +492,7 @@ mod tests {
         assert_eq!((lookups(8), lookups(1)), (0, 1));
 
         // The table is emptied before the names are noted, and not in between.
-        names.names.lock().count = NAMES_MAX - 2;
+        names.change(names.shard(DIRECTORY), |it| it.count = NAMES_MAX - 2);
         let all = Names {
             names: vec![(b"a".to_vec(), InodeId(7)), (b"b".to_vec(), InodeId(8))],
             since: since(),

@@ -422,6 +422,7 @@ impl Attempt<'_> {
                 .map_or(Declined::Ordinary, Declined::Until));
         };
         state.units.touch(Unit::of_file(id), self.now);
+        state.units.add_member(id, directory.id);
         state
             .units
             .change_credit(directory.id, |it| it.minus(needed));
@@ -553,8 +554,7 @@ impl Attempt<'_> {
             InodeData::directory_in(&parent),
         );
         (inode.nlink, parent.nlink) = (2, parent.nlink.saturating_add(1));
-        let quotas = self.state.units.quotas(parent.id).to_vec();
-        self.state.units.add(Unit::Directory(id), quotas, self.now);
+        self.state.units.add_made(id, parent.id, self.now);
         self.ctx
             .cache
             .names
@@ -583,7 +583,7 @@ impl Attempt<'_> {
 
     fn link(&mut self, user: User<'_>, id: InodeId, to: Name<'_>) -> Tried<Made> {
         let directory = self.free_name(user, to)?;
-        let created_in = self.carry_all(id).ok();
+        let carried = self.carry_all(id).ok();
         let mut inode = self.known(id)?;
         let is_owner = user.acting.is_root() || user.acting.uid == inode.uid;
         require(
@@ -593,22 +593,10 @@ impl Attempt<'_> {
         )?;
         require(
             (is_owner || self.ctx.grant().is_none())
-                && (created_in.is_some() || !self.ctx.is_written(id)),
+                && (carried.is_some() || !self.ctx.is_written(id)),
         )?;
         self.hold(&[&directory, &inode])?;
-        // The mount knows the quotas of a file only if it has just created it.
-        let quotas = |it| {
-            self.state
-                .units
-                .holds(Unit::Directory(it))
-                .then(|| self.state.units.quotas(it))
-        };
-        require(
-            !inode.is_counted()
-                || created_in
-                    .as_ref()
-                    .is_some_and(|it| quotas(it.0) == quotas(directory.id)),
-        )?;
+        require(!inode.is_counted() || self.state.units.shares_quotas(id, directory.id))?;
         let at_ns = self.time_for(&[&directory]);
         inode.nlink += 1;
         inode.times.changed(at_ns);
@@ -619,17 +607,12 @@ impl Attempt<'_> {
             name: to.name.to_vec(),
         };
         let deferred = user.deferred(at_ns, id, DeferredChange::Link(request));
-        Ok(self.append(
-            deferred,
-            Some(inode),
-            vec![directory],
-            created_in.and_then(|it| it.1),
-        ))
+        Ok(self.append(deferred, Some(inode), vec![directory], carried.flatten()))
     }
 
     fn rename(&mut self, user: User<'_>, from: Name<'_>, to: Name<'_>) -> Tried<Made> {
         let (old, found) = self.existing_name(user, from)?;
-        let (_, data) = self.carry_all(found.id)?;
+        let data = self.carry_all(found.id)?;
         let (new, mut inode) = (self.free_name(user, to)?, self.known(found.id)?);
         require(is_inside(&inode, &new))?;
         self.hold(&[&old, &new, &inode])?;
@@ -742,10 +725,10 @@ impl Attempt<'_> {
         edit.apply(&mut after);
         // Other attributes can leave no space for one more.
         let may_be_full = matches!(change, EditChange::Xattr(..)) && before.has_extras();
+        require(edit.is_allowed(user.acting, &before) && !may_be_full)?;
         require(
-            edit.is_allowed(user.acting, &before)
-                && !may_be_full
-                && !takes_rights(&before, &after, user.acting.uid),
+            !takes_rights(&before, &after, user.acting.uid)
+                || self.state.units.has_made(id, self.now),
         )?;
         // A snapshot recalls only directories (protocol DG16).
         let is_covered = |it| {

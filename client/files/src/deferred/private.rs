@@ -186,16 +186,13 @@ impl Attempt<'_> {
     }
 
     /// Makes sure that the create of a file is in the log and carries all of its data. Returns the
-    /// directory of the create, and the data.
-    pub(super) fn carry_all(&mut self, id: InodeId) -> Tried<(InodeId, Option<Arc<Data>>)> {
+    /// data.
+    pub(super) fn carry_all(&mut self, id: InodeId) -> Tried<Option<Arc<Data>>> {
         let entry = self.state.log.create_of(id).ok_or(Declined::Ordinary)?;
         if entry.file().is_some_and(|it| it.session.is_some()) {
             self.absorb(&*self.ctx.files.get(id).ok_or(Declined::Ordinary)?)?;
         }
         let entry = self.state.log.create_of(id).expect("the lock is held");
-        Ok((
-            entry.file().expect("it is a create").parent,
-            entry.data.clone(),
-        ))
+        Ok(entry.data.clone())
     }
 }

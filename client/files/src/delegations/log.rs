@@ -368,7 +368,12 @@ impl Log {
             first == 0 || self.entries[first - 1].stage == Stage::Ready,
             "`ready` follows each `take`"
         );
-        let is_free = |it: &&Entry| self.held_until(it).is_none_or(|until| until <= now);
+        // A program often sets the mode or the name of a file just after it has closed it.
+        let is_by_age = self.awaited.is_none()
+            && (self.entries.get(first)).is_some_and(|it| it.appended + AGE <= now);
+        let is_new = |it: &Entry| is_by_age && it.file().is_some() && it.appended + QUIET > now;
+        let is_free =
+            |it: &&Entry| !is_new(it) && self.held_until(it).is_none_or(|until| until <= now);
         let count = self.entries.range(first..).take_while(is_free).count();
         self.entries
             .range_mut(first..first + count)

@@ -8,7 +8,7 @@ use handover::HandoverRecord;
 use types::{
     id::InodeId,
     lease::{MARGIN, TERM, Unit},
-    rpc::meta::{Deferred, LogEntry, WriteBackReply, WriteBackRequest},
+    rpc::meta::{Deferred, LogEntry, UnitQuotas, WriteBackReply, WriteBackRequest},
     status::Status,
 };
 
@@ -194,6 +194,15 @@ impl State {
         self.log.hurry(self.log.last(), now);
     }
 
+    /// Notes that an ordinary request may have given an inode a name in other quotas.
+    pub(crate) fn forget_quotas(&mut self, inode: InodeId, now: Instant) {
+        self.units.remove_member(inode);
+        // The grant could be older than this change.
+        if self.units.asked(Unit::of_file(inode)).is_some() {
+            self.give_back(Unit::of_file(inode), now);
+        }
+    }
+
     /// Makes space for the units of the next change.
     pub(crate) fn return_surplus(&mut self, now: Instant) {
         for unit in self.units.surplus() {
@@ -322,7 +331,7 @@ impl State {
                 LogEntry::Acquire(unit, _) => {
                     let quotas = reply.acquired.iter().find(|it| it.0 == *unit);
                     self.units
-                        .answer(*unit, number, quotas.map(|it| &it.1[..]), now);
+                        .answer(*unit, number, quotas.map(|it| &it.1), now);
                 }
                 LogEntry::Reserve(_) => {
                     let ids = reply
@@ -332,7 +341,10 @@ impl State {
                         .map(|it| &it.1);
                     self.ids.answer(number, ids);
                     match ids {
-                        Some(ids) => self.units.add(Unit::Group(ids.group), Vec::new(), now),
+                        Some(ids) => {
+                            self.units
+                                .add(Unit::Group(ids.group), UnitQuotas::default(), now)
+                        }
                         None => is_refused = true,
                     }
                 }

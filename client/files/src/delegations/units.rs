@@ -7,7 +7,12 @@ use std::{
 };
 
 use common::env::Instant;
-use types::{id::InodeId, lease::Unit, limit::Amount, rpc::meta::UNITS_MAX};
+use types::{
+    id::InodeId,
+    lease::Unit,
+    limit::Amount,
+    rpc::meta::{UNITS_MAX, UnitQuotas},
+};
 
 /// The mount asks for units after so many changes within `RECENT`.
 const CHANGES: usize = 8;
@@ -23,8 +28,7 @@ const RESTING_BESIDE: usize = 32;
 #[derive(Debug)]
 struct Held {
     used: Instant,
-    /// The tops of the quotas of a directory.
-    quotas: Vec<InodeId>,
+    quotas: UnitQuotas,
 }
 
 /// Things that the mount remembers for `AVOIDED`. If there are too many, all things count.
@@ -62,11 +66,12 @@ impl<T: Ord + Copy> Recent<T> {
     }
 
     fn has(&self, thing: T, now: Instant) -> bool {
-        self.until
-            .get(&thing)
-            .copied()
-            .max(self.all_until)
-            .is_some_and(|until| until > now)
+        self.surely_has(thing, now) || self.all_until.is_some_and(|until| until > now)
+    }
+
+    /// Like `has`, but what was too much does not count.
+    fn surely_has(&self, thing: T, now: Instant) -> bool {
+        self.until.get(&thing).is_some_and(|until| *until > now)
     }
 }
 
@@ -80,6 +85,8 @@ pub(crate) struct Units {
     durable: Recent<InodeId>,
     /// The directories that were returned because they were idle.
     resting: Recent<InodeId>,
+    /// The directories that the mount has made.
+    made: Recent<InodeId>,
     /// The times of the last changes.
     changes: VecDeque<Instant>,
     credits: BTreeMap<InodeId, Amount>,
@@ -131,20 +138,35 @@ impl Units {
         &mut self,
         unit: Unit,
         number: u64,
-        quotas: Option<&[InodeId]>,
+        quotas: Option<&UnitQuotas>,
         now: Instant,
     ) {
         if self.asked(unit) == Some(number) {
             self.asked.remove(&unit);
             match quotas {
-                Some(quotas) => self.add(unit, quotas.to_vec(), now),
+                Some(quotas) => self.add(unit, quotas.clone(), now),
                 None => self.avoided.add(unit, now),
             }
         }
     }
 
-    pub(crate) fn add(&mut self, unit: Unit, quotas: Vec<InodeId>, now: Instant) {
+    pub(crate) fn add(&mut self, unit: Unit, quotas: UnitQuotas, now: Instant) {
         self.held.insert(unit, Held { used: now, quotas });
+    }
+
+    /// Adds a directory that the mount makes in one that it holds.
+    pub(crate) fn add_made(&mut self, id: InodeId, parent: InodeId, now: Instant) {
+        let quotas = UnitQuotas {
+            tops: self.quotas(parent).to_vec(),
+            ..UnitQuotas::default()
+        };
+        self.add(Unit::Directory(id), quotas, now);
+        self.made.add(id, now);
+    }
+
+    /// Whether the mount has made this directory a moment ago.
+    pub(crate) fn has_made(&self, directory: InodeId, now: Instant) -> bool {
+        self.made.surely_has(directory, now)
     }
 
     /// Notes a change of a unit.
@@ -188,7 +210,7 @@ impl Units {
     /// same time. Programs that copy a tree come back to its directories one after the other.
     pub(crate) fn resting_beside(&self, directory: InodeId, now: Instant) -> Vec<InodeId> {
         let all = &self.resting.until;
-        if all.get(&directory).is_none_or(|until| *until <= now) {
+        if !self.resting.surely_has(directory, now) {
             return Vec::new();
         }
         let before = all.range(..directory).rev().take(RESTING_BESIDE);
@@ -222,7 +244,34 @@ impl Units {
     pub(crate) fn quotas(&self, directory: InodeId) -> &[InodeId] {
         self.held
             .get(&Unit::Directory(directory))
-            .map_or(&[], |it| &it.quotas)
+            .map_or(&[], |it| &it.quotas.tops)
+    }
+
+    /// Notes that a new inode counts for the quotas of its directory. The mount holds both units.
+    pub(crate) fn add_member(&mut self, inode: InodeId, directory: InodeId) {
+        let tops = self.quotas(directory).to_vec();
+        if !tops.is_empty()
+            && let Some(Held { quotas, .. }) = self.held.get_mut(&Unit::of_file(inode))
+            && (quotas.members.is_empty() || quotas.tops == tops)
+        {
+            quotas.tops = tops;
+            quotas.members.insert(inode);
+        }
+    }
+
+    /// Forgets in which quotas the names of an inode lie.
+    pub(crate) fn remove_member(&mut self, inode: InodeId) {
+        if let Some(held) = self.held.get_mut(&Unit::of_file(inode)) {
+            held.quotas.members.remove(&inode);
+        }
+    }
+
+    /// Whether the mount knows that all names of an inode lie in the quotas of a directory, and in
+    /// no others.
+    pub(crate) fn shares_quotas(&self, inode: InodeId, directory: InodeId) -> bool {
+        self.held.get(&Unit::of_file(inode)).is_some_and(|it| {
+            it.quotas.members.contains(&inode) && it.quotas.tops == self.quotas(directory)
+        })
     }
 
     pub(crate) fn set_credits(&mut self, credits: &[(InodeId, Amount)]) {
@@ -251,7 +300,7 @@ impl Units {
             .held
             .get(&Unit::Directory(directory))
             .into_iter()
-            .flat_map(|it| &it.quotas)
+            .flat_map(|it| &it.quotas.tops)
         {
             self.credits.entry(*top).and_modify(|it| *it = change(*it));
         }

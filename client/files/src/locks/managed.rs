@@ -3,7 +3,7 @@
 
 use std::{pin::pin, sync::Arc};
 
-use common::{backoff::Backoff, trace};
+use common::{backoff::Backoff, env::Mistake, trace};
 use types::{
     id::InodeId,
     lock::{FileLock, MANAGED, MANAGER, RANGES_MAX},
@@ -250,7 +250,7 @@ impl Locks {
         file: Option<&Arc<OpenFile>>,
     ) -> Result<(), Status> {
         let locks = &self.table;
-        if let Some(file) = file {
+        if let Some(file) = file.filter(|_| !self.ctx.env().makes_mistake(Mistake::ReturnEarly)) {
             // What was written since, also through mappings, under locks that are released by now.
             let mapped = self.collect_writes(file.user(), inode);
             operation::wait(self.ctx.env(), mapped).await?;

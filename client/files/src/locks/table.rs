@@ -8,7 +8,10 @@ mod unanswered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{env::Instant, sync::Mutex};
+use common::{
+    env::Instant,
+    sync::{Idle, Skippable},
+};
 use handover::{Field, Found, Handover, HandoverRecord, Kind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -28,7 +31,7 @@ pub(crate) type OwnerOnFile = (InodeId, LockOwner);
 /// The locks that programs have taken through this client, by file and owner.
 #[derive(Debug, Default)]
 pub(crate) struct LockTable {
-    table: Mutex<Table>,
+    table: Skippable<Table>,
     /// Notified when locks were released that this client manages, or when it does not manage those
     /// of a file any more.
     pub(crate) released: Notify,
@@ -54,6 +57,13 @@ struct Table {
     releasing: BTreeSet<OwnerOnFile>,
     /// How many of them have ended.
     ended: u64,
+}
+
+impl Idle for Table {
+    /// A close has no locks to end then.
+    fn is_idle(&self) -> bool {
+        self.holders.is_empty() && self.managed.is_empty()
+    }
 }
 
 /// What the right to manage locks depends on.
@@ -153,7 +163,7 @@ impl LockTable {
             table.holders.insert(content.holder, held);
         }
         Self {
-            table: Mutex::new(table),
+            table: Skippable::new(table),
             released: Notify::new(),
         }
     }
@@ -294,7 +304,8 @@ impl LockTable {
 
     /// Whether this holder may have locks.
     pub(crate) fn has_any(&self, holder: OwnerOnFile) -> bool {
-        self.table.lock().holders.contains_key(&holder)
+        let table = self.table.lock_unless_idle();
+        table.is_some_and(|table| table.holders.contains_key(&holder))
     }
 
     /// Whether the server may know locks of this holder, or soon does.
@@ -321,8 +332,10 @@ impl LockTable {
     /// Notes that a handle is closed. Returns the holders that locked through no other handle: the
     /// caller releases their locks.
     pub(crate) fn end_handle(&self, handle: HandleId) -> Vec<OwnerOnFile> {
-        let table = &mut *self.table.lock();
-        let mut left = Vec::new();
+        let Some(mut table) = self.table.lock_unless_idle() else {
+            return Vec::new();
+        };
+        let (table, mut left) = (&mut *table, Vec::new());
         for (holder, held) in &mut table.holders {
             if !held.handles.remove(&handle) {
                 continue;

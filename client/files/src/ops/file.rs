@@ -1,11 +1,16 @@
 //! Open files: open, write, flush, sync, close. `read` is a module of its own.
 
-use std::{pin::pin, sync::atomic::Ordering, time::Duration};
+use std::{
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use client::{AppendRecord, Reply};
+use client::{AppendRecord, Origin, Reply};
 use common::{
     backoff::Backoff,
     buf::{Payload, ProgramBuf, SharedBuf},
+    env::pin_with,
 };
 use futures::{FutureExt, TryFutureExt as _, future::BoxFuture};
 use handover::{HandoverRecord, Kind};
@@ -26,9 +31,10 @@ use crate::{
     quotas::Extent,
     tables::{
         handles::{Access, FileHandle, FileRecord, HandleId, WriterState},
+        under_way::{ANY_FILE, Work},
         write_errors::WriteErrors,
     },
-    write::append::note_unknown,
+    write::{append::note_unknown, direct::DirectData},
 };
 
 /// How long an open waits until another machine no longer uses the file in a way that excludes it.
@@ -77,15 +83,10 @@ impl FileSystem {
         inode: InodeId,
         access: Access,
     ) -> BoxFuture<'a, Result<Opened, Status>> {
-        Box::pin(async move {
-            let opened = match self
-                .readable(identity, inode)
-                .filter(|_| access == Access::Read)
-            {
-                Some(inode) => {
-                    let opened = self.opened(identity, self.as_stored(&inode), access, None)?;
-                    Opened { inode, ..opened }
-                }
+        pin_with(|| async move {
+            let known = (access == Access::Read).then(|| self.open_known(identity, inode));
+            let opened = match known.flatten() {
+                Some(opened) => opened?,
                 None => self.open_at_server(identity, inode, access).await?,
             };
             if access == Access::Read {
@@ -95,6 +96,45 @@ impl FileSystem {
             }
             Ok(opened)
         })
+    }
+
+    /// Does the same as `open` for reading, if that needs no wait. Otherwise it returns `None`.
+    pub fn try_open(
+        &self,
+        identity: &Identity,
+        inode: InodeId,
+        origin: Option<Arc<Origin>>,
+    ) -> Option<Result<Opened, Status>> {
+        let _under_way = self.ctx.user_limits.begin()?;
+        let opened = operation::run_at_once(origin, || self.open_known(identity, inode))?;
+        // After the open, as in `protect`.
+        if let Ok(Opened { handle, .. }) = opened
+            && (self.may_be_removed(inode) || !self.is_leased(inode))
+        {
+            self.close(handle);
+            return None;
+        }
+        Some(opened)
+    }
+
+    /// Opens a file for reading without a server. `None` if too little is known of it.
+    fn open_known(&self, identity: &Identity, inode: InodeId) -> Option<Result<Opened, Status>> {
+        let inode = self.readable(identity, inode)?;
+        if !self.is_written(inode.id) {
+            return Some(self.opened(identity, inode, Access::Read, None));
+        }
+        let opened = self.opened(identity, self.as_stored(&inode), Access::Read, None);
+        Some(opened.map(|opened| Opened { inode, ..opened }))
+    }
+
+    fn is_leased(&self, inode: InodeId) -> bool {
+        self.ctx.cache.valid(inode, |_, _| ()).is_some()
+    }
+
+    /// Whether `until_removals_end` has to wait.
+    fn may_be_removed(&self, inode: InodeId) -> bool {
+        let is_removed = |inode| self.ctx.under_way.has(Work::Removal, inode);
+        is_removed(inode) || is_removed(ANY_FILE)
     }
 
     /// The attributes of a file, if they are enough to open it for reading.
@@ -115,14 +155,13 @@ impl FileSystem {
     /// # Errors
     /// `Stale` when the file was removed meanwhile.
     pub async fn protect(&self, inode: InodeId) -> Result<(), Status> {
-        let is_leased = || self.ctx.cache.valid(inode, |_, _| ()).is_some();
         for pause in LEASE_PAUSES_MS {
             self.until_removals_end(inode).await?;
-            if !self.leases().are_granted() || is_leased() {
+            if !self.leases().are_granted() || self.is_leased(inode) {
                 break;
             }
             self.existing(&Identity::of_client(), inode).await?;
-            if !is_leased() {
+            if !self.is_leased(inode) {
                 self.env().sleep(Duration::from_millis(pause)).await;
             }
         }
@@ -322,7 +361,8 @@ impl FileSystem {
         data: SharedBuf,
         options: WriteOptions,
     ) -> BoxFuture<'a, Result<usize, Status>> {
-        self.write_payload(handle, offset, Payload::Buffer(data), options)
+        let data = DirectData::Whole(Payload::Buffer(data));
+        self.write_payload(handle, offset, data, options)
     }
 
     /// Like `write`, for a range of one chunk, from sealed memory of a program. See
@@ -341,7 +381,7 @@ impl FileSystem {
         self.write_payload(
             handle,
             offset,
-            Payload::Program(from),
+            DirectData::Whole(Payload::Program(from)),
             WriteOptions {
                 appends,
                 is_durable,
@@ -349,23 +389,23 @@ impl FileSystem {
         )
     }
 
-    fn write_payload(
+    pub(super) fn write_payload(
         &self,
         handle: HandleId,
         offset: u64,
-        data: Payload,
+        data: DirectData,
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<usize, Status>> {
-        let write = async move {
+        let write = || async move {
             let handle = self.parts.locks.writable(handle)?;
-            if data.is_empty() {
+            if data.span() == 0 {
                 return handle.check_writable().map(|()| 0);
             }
             // Otherwise older data could overwrite these bytes later.
             self.parts.writes.write_back(&handle.file).await?;
             self.ctx.until_writable(handle.file.inode).await?;
             let written = match data {
-                Payload::Buffer(data) if options.appends => {
+                DirectData::Whole(Payload::Buffer(data)) if options.appends => {
                     self.append(&handle, offset, data).await?
                 }
                 data => self.write_at(&handle, offset, data).await?,
@@ -378,16 +418,16 @@ impl FileSystem {
             }
             Ok(written)
         };
-        Box::pin(write.inspect_err(move |_| self.note_unfinished(handle)))
+        pin_with(|| write().inspect_err(move |_| self.note_unfinished(handle)))
     }
 
     async fn write_at(
         &self,
         handle: &FileHandle,
         offset: u64,
-        data: Payload,
+        data: DirectData,
     ) -> Result<usize, Status> {
-        let (file, length) = (&handle.file, data.len());
+        let (file, length) = (&handle.file, data.span());
         let write = self.parts.writes.begin_write(handle).await?;
         file.check_flags(false)?;
         let extent = Extent::new(offset, length, false);

@@ -244,10 +244,9 @@ impl FileSystem {
             };
             let asked = self.ctx.recently_closed.count();
             let _link_count = self.ctx.cache.change(inode);
-            let mut made = self
-                .add_name::<Link>(identity, Name::new(parent, name), &request)
-                .await?
-                .value;
+            let added = self.add_name::<Link>(identity, Name::new(parent, name), &request);
+            let mut made = added.await?.value;
+            self.ctx.delegations.forget_quotas(inode);
             // If this fails, the name exists nevertheless.
             if let Ok(inode) = self
                 .parts
@@ -466,9 +465,14 @@ impl FileSystem {
     /// # Errors
     /// `DeadlineExceeded` when the operation reaches its time limit first.
     pub async fn until_removals_end(&self, inode: InodeId) -> Result<(), Status> {
-        let earlier = |inode| self.ctx.under_way.until_earlier_end(Work::Removal, inode);
-        let both = futures::future::join(earlier(inode), earlier(ANY_FILE));
-        operation::wait(self.env(), both).await.map(drop)
+        let under_way = &self.ctx.under_way;
+        for inode in [inode, ANY_FILE] {
+            if under_way.has(Work::Removal, inode) {
+                let earlier = under_way.until_earlier_end(Work::Removal, inode);
+                Box::pin(operation::wait(self.env(), earlier)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Prepares a request that may remove the last name of a file: if the file is open here, its
@@ -557,6 +561,11 @@ impl FileSystem {
                 .ctx
                 .send_in_order::<M>(meta, order, &identity, &request, M::others)
                 .await;
+            if second.is_some() && !is_one_directory {
+                for inode in found.into_iter().flatten().flatten() {
+                    files.ctx.delegations.forget_quotas(inode);
+                }
+            }
             drop(losing);
             if removes && result.is_ok() {
                 first.leads_to(None, since);

@@ -15,7 +15,7 @@ use crate::{
     ops::file::WriteOptions,
     quotas::Extent,
     tables::{handles::HandleId, write_buffer::Source},
-    write::{Taken, free_space::Space, of},
+    write::{Taken, direct::DirectData, free_space::Space, of},
 };
 
 impl FileSystem {
@@ -159,7 +159,9 @@ impl FileSystem {
             Source::Borrowed(bytes) => self.buffers().copy_from(bytes),
         };
         if is_mapped {
-            return self.write_pages_now(handle, offset, data.freeze()).await;
+            return self
+                .write_pages_now(handle, vec![(offset, data.freeze())])
+                .await;
         }
         let options = WriteOptions {
             appends,
@@ -169,20 +171,20 @@ impl FileSystem {
     }
 
     /// Does the same as [`write`](Self::write) for bytes that a program has changed through a
-    /// mapping.
+    /// mapping. These are runs with their offsets, in order. The bytes between them stay.
     ///
     /// # Errors
     /// As `write`; `DataLost` if the changes may be older than what another client has written.
     pub fn write_pages_now(
         &self,
         handle: HandleId,
-        offset: u64,
-        data: SharedBuf,
+        runs: Vec<(u64, SharedBuf)>,
     ) -> BoxFuture<'_, Result<usize, Status>> {
         Box::pin(async move {
             let file = &self.parts.locks.writable(handle)?.file;
             let (written, seen_ns) = self.parts.writes.mapped_at(file);
-            let writing = self.write(handle, offset, data, WriteOptions::default());
+            let (offset, data) = (runs.first().map_or(0, |it| it.0), DirectData::Runs(runs));
+            let writing = self.write_payload(handle, offset, data, WriteOptions::default());
             self.parts
                 .writes
                 .while_current(file, written, seen_ns, writing)

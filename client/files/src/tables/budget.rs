@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use common::sync::Mutex;
+use common::sync::{Idle, Skippable};
 use tokio::sync::oneshot;
 use types::id::NodeId;
 
@@ -27,7 +27,7 @@ pub enum Route {
 
 /// An amount of bytes or permits.
 #[derive(Debug)]
-pub struct Budget(Mutex<BudgetUse>);
+pub struct Budget(Skippable<BudgetUse>);
 
 #[derive(Debug, Default)]
 struct BudgetUse {
@@ -76,6 +76,14 @@ impl RouteQueue {
     }
 }
 
+impl Idle for BudgetUse {
+    /// An amount of 1 then fits for each user and route: `room` subtracts what is used at most
+    /// twice, and `admits` counts it once more.
+    fn is_idle(&self) -> bool {
+        self.waiting == 0 && self.used < self.max.div_ceil(3)
+    }
+}
+
 impl BudgetUse {
     /// How much more a user may have.
     fn room(&self, user: &User) -> usize {
@@ -108,6 +116,15 @@ impl BudgetUse {
         let room = user.map_or_else(|| self.room(&User::default()), |it| self.room(it));
         let queue = user.and_then(|it| it.queues.get(&claim.route));
         self.waiting == 0 && claim.amount <= room && queue.is_none_or(|it| it.admits(claim, room))
+    }
+
+    /// Counts a claim as used if it fits, and returns whether it does.
+    fn grant(&mut self, claim: Claim) -> bool {
+        let fits = self.fits(claim);
+        if fits {
+            self.change(claim, |queue| queue.used += claim.amount);
+        }
+        fits
     }
 
     /// Takes the next operation that fits out of its queue.
@@ -143,13 +160,32 @@ impl Budget {
     }
 
     pub(crate) fn for_each_user(max: usize) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(BudgetUse {
+        Arc::new(Self(Skippable::new(BudgetUse {
             max,
             ..BudgetUse::default()
         })))
     }
 
-    /// Waits for `amount`, which must be much less than the whole. A lower `priority` goes first.
+    /// Takes `amount` if that needs no wait.
+    pub(super) fn try_take(
+        self: &Arc<Self>,
+        user: Tenant,
+        route: Route,
+        amount: usize,
+    ) -> Option<Portion> {
+        let claim = Claim {
+            user,
+            route,
+            amount,
+        };
+        self.0
+            .lock()
+            .grant(claim)
+            .then(|| Portion(self.clone(), claim))
+    }
+
+    /// Waits for `amount`. A lower `priority` goes first. More than half of the whole counts as
+    /// half, because it might never fit.
     pub async fn take(
         self: &Arc<Self>,
         user: Tenant,
@@ -157,19 +193,19 @@ impl Budget {
         priority: i32,
         amount: usize,
     ) -> Portion {
-        let claim = Claim {
-            user,
-            route,
-            amount,
-        };
-        let order = {
+        let (claim, order) = {
             let mut state = self.0.lock();
-            if state.fits(claim) {
-                state.change(claim, |queue| queue.used += amount);
+            let amount = amount.min(state.max.div_ceil(2));
+            let claim = Claim {
+                user,
+                route,
+                amount,
+            };
+            if state.grant(claim) {
                 return Portion(self.clone(), claim);
             }
             state.last += 1;
-            (priority, state.last)
+            (claim, (priority, state.last))
         };
         let (sender, granted) = oneshot::channel();
         let _queued = Queued(self, claim, order);
@@ -181,18 +217,23 @@ impl Budget {
             .expect("an operation leaves its queue only when it is granted")
     }
 
-    /// Whether `take` would return this amount without a wait.
-    pub(crate) fn has_room(&self, user: Tenant, route: Route, amount: usize) -> bool {
-        self.0.lock().fits(Claim {
-            user,
-            route,
-            amount,
+    /// Whether `take` would return an amount of 1 without a wait.
+    pub(crate) fn has_room(&self, user: Tenant, route: Route) -> bool {
+        let (state, amount) = (self.0.lock_unless_idle(), 1);
+        state.is_none_or(|state| {
+            state.fits(Claim {
+                user,
+                route,
+                amount,
+            })
         })
     }
 
     /// Whether operations of a user have to wait.
     pub(crate) fn is_short(&self, user: Tenant) -> bool {
-        let state = self.0.lock();
+        let Some(state) = self.0.lock_unless_idle() else {
+            return false;
+        };
         state.users.get(&user).is_some_and(|user| {
             state.room(user) == 0
                 || state.waiting > 0 && user.queues.values().any(|it| !it.waiting.is_empty())
@@ -287,6 +328,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn an_amount_above_the_whole_is_granted_and_leaves_room_for_other_users() {
+        let budget = Budget::shared(16);
+        let take = |user: u32, amount| budget.take(user.into(), Route::Batches, 0, amount);
+        let mut large = take(1, 100).now_or_never().unwrap();
+        assert!(take(1, 100).now_or_never().is_none() && take(2, 4).now_or_never().is_some());
+        large.give_back(50);
+        assert_eq!(budget.0.lock().used, 0);
     }
 
     #[tokio::test]

@@ -3,8 +3,7 @@
 //! (`FileRecord`, `DirectoryRecord`).
 
 use std::{
-    collections::BTreeMap,
-    fmt,
+    fmt, iter, ptr,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -38,8 +37,12 @@ impl Access {
 }
 
 use client::unique_id;
-use common::{env::Instant, sync::Mutex};
+use common::{
+    env::Instant,
+    sync::{Mutex, Sharded},
+};
 use handover::{Counter, Field, Handover, HandoverRecord, Kind, Word};
+use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use types::{
     id::{ClientId, InodeId, SessionId},
@@ -239,23 +242,18 @@ impl DirHandle {
     }
 }
 
-#[derive(Debug)]
-enum Handle {
-    File(Arc<FileHandle>),
-    Dir(Arc<DirHandle>),
-}
-
 /// All handles of a file system.
 #[derive(Debug, Default)]
 pub(crate) struct Handles {
-    table: Mutex<Table>,
+    files: Sharded<Mutex<Table>>,
+    directories: Mutex<FxHashMap<HandleId, Arc<DirHandle>>>,
     last: AtomicU64,
     handover: Handover,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    open: BTreeMap<HandleId, Handle>,
+    open: FxHashMap<HandleId, Arc<FileHandle>>,
     /// The file system disconnects, so no more files are opened.
     has_ended: bool,
 }
@@ -277,10 +275,10 @@ impl Handles {
 
     /// Adds an open file under its number. Returns false after `remove_all`.
     pub(crate) fn add_file(&self, handle: Arc<FileHandle>) -> bool {
-        let mut table = self.table.lock();
+        let mut table = self.files.of(handle.id.0).lock();
         if !table.has_ended {
             handle.file.handles.fetch_add(1, Ordering::SeqCst);
-            table.open.insert(handle.id, Handle::File(handle));
+            table.open.insert(handle.id, handle);
         }
         !table.has_ended
     }
@@ -290,21 +288,21 @@ impl Handles {
     /// # Errors
     /// `BadSession` when there is no such open file.
     pub(crate) fn duplicate(&self, id: HandleId) -> Result<(HandleId, Arc<FileHandle>), Status> {
-        let mut table = self.table.lock();
-        let Some(Handle::File(handle)) = table.open.get(&id) else {
-            return Err(unknown(id));
-        };
-        let (handle, id) = (handle.clone(), self.new_id());
+        let shard = self.files.of(id.0);
+        let mut table = shard.lock();
+        let handle = table.open.get(&id).ok_or_else(|| unknown(id))?.clone();
+        // In the same shard, so that `remove_all` finds both numbers or none.
+        let id = iter::repeat_with(|| self.new_id()).find(|id| ptr::eq(self.files.of(id.0), shard));
+        let id = id.expect("the numbers do not end");
         handle.numbers.fetch_add(1, Ordering::AcqRel);
-        table.open.insert(id, Handle::File(handle.clone()));
+        table.open.insert(id, handle.clone());
         Ok((id, handle))
     }
 
     /// Gives an open file a number that it had in a previous process.
     pub(crate) fn add_number(&self, id: HandleId, handle: &Arc<FileHandle>) {
         handle.numbers.fetch_add(1, Ordering::AcqRel);
-        let mut table = self.table.lock();
-        table.open.insert(id, Handle::File(handle.clone()));
+        self.files.of(id.0).lock().open.insert(id, handle.clone());
     }
 
     pub(crate) fn add_dir(&self, identity: &Identity, inode: InodeId) -> HandleId {
@@ -332,58 +330,53 @@ impl Handles {
         if let Ok(stream) = handle.stream.try_lock() {
             handle.keep(&stream);
         }
-        let mut table = self.table.lock();
-        table.open.insert(id, Handle::Dir(Arc::new(handle)));
+        self.directories.lock().insert(id, Arc::new(handle));
     }
 
     /// # Errors
     /// `BadSession` when there is no such open file.
     pub(crate) fn file(&self, id: HandleId) -> Result<Arc<FileHandle>, Status> {
-        match self.table.lock().open.get(&id) {
-            Some(Handle::File(handle)) => Ok(handle.clone()),
-            Some(Handle::Dir(_)) | None => Err(unknown(id)),
-        }
+        let found = self.files.of(id.0).lock().open.get(&id).cloned();
+        found.ok_or_else(|| unknown(id))
     }
 
     /// # Errors
     /// `BadSession` when there is no such open directory.
     pub(crate) fn dir(&self, id: HandleId) -> Result<Arc<DirHandle>, Status> {
-        match self.table.lock().open.get(&id) {
-            Some(Handle::Dir(handle)) => Ok(handle.clone()),
-            Some(Handle::File(_)) | None => Err(unknown(id)),
-        }
+        let found = self.directories.lock().get(&id).cloned();
+        found.ok_or_else(|| unknown(id))
     }
 
     /// Whether a program has this directory open.
     pub(crate) fn is_listing(&self, directory: InodeId) -> bool {
-        let table = self.table.lock();
-        table
-            .open
-            .values()
-            .any(|it| matches!(it, Handle::Dir(open) if open.inode == directory))
+        let directories = self.directories.lock();
+        directories.values().any(|open| open.inode == directory)
     }
 
     /// Removes a handle. Returns it if it is an open file that has no other number.
     pub(crate) fn remove(&self, id: HandleId) -> Option<Arc<FileHandle>> {
-        match self.table.lock().open.remove(&id) {
-            Some(Handle::File(handle)) => handle.without_number(id),
-            Some(Handle::Dir(_)) | None => None,
+        if let Some(handle) = self.files.of(id.0).lock().open.remove(&id) {
+            return handle.without_number(id);
         }
+        self.directories.lock().remove(&id);
+        None
     }
 
     /// Removes every handle, and refuses to add files from now on. Returns the handles of files,
     /// each once.
     pub(crate) fn remove_all(&self) -> Vec<Arc<FileHandle>> {
-        let open = {
-            let mut table = self.table.lock();
+        drop(std::mem::take(&mut *self.directories.lock()));
+        let mut open = Vec::new();
+        for shard in self.files.all() {
+            let mut table = shard.lock();
             table.has_ended = true;
-            std::mem::take(&mut table.open)
-        };
-        let files = open.into_iter().filter_map(|(id, handle)| match handle {
-            Handle::File(handle) => handle.without_number(id),
-            Handle::Dir(_) => None,
-        });
-        files.collect()
+            open.extend(table.open.drain());
+        }
+        open.sort_unstable_by_key(|(id, _)| *id);
+        let files = open.into_iter();
+        files
+            .filter_map(|(id, handle)| handle.without_number(id))
+            .collect()
     }
 }
 

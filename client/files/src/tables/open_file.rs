@@ -16,7 +16,7 @@ mod reservation;
 mod table;
 
 use std::sync::{
-    Arc, Weak,
+    Arc, LazyLock, Weak,
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
@@ -55,11 +55,11 @@ pub(crate) struct OpenFile {
     pub(crate) layout: Layout,
     /// Its chunks come from a bucket when they are needed.
     pub(crate) data_set: Option<InodeId>,
-    pub(crate) truncation: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) truncation: LazyLock<Arc<tokio::sync::RwLock<()>>>,
     pub(crate) exchange: tokio::sync::Mutex<()>,
     pub(crate) layer_state: layers::LayerState,
     /// Locked by an append that touches the border between two chunks.
-    pub(crate) border: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) border: LazyLock<Arc<tokio::sync::Mutex<()>>>,
     /// What was written and is not on the chains yet. Locked before the state, never across an
     /// await.
     pub(crate) buffer: Mutex<WriteBuffer>,
@@ -88,7 +88,7 @@ pub(crate) struct OpenFile {
     /// The handles that programs have not closed.
     pub(crate) handles: AtomicUsize,
     /// Held while this process takes over the file from the previous process.
-    pub(crate) resuming: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) resuming: LazyLock<Arc<tokio::sync::RwLock<()>>>,
     pub(crate) reservation: Reservation,
     /// Sessions that keep the content after the last name was removed.
     holds: Mutex<Vec<HeldSession>>,
@@ -118,10 +118,10 @@ impl OpenFile {
         Self {
             inode: inode.id,
             data_set: inode.data_set,
-            truncation: Arc::default(),
+            truncation: LazyLock::default(),
             exchange: tokio::sync::Mutex::new(()),
             layer_state: layers::LayerState::default(),
-            border: Arc::default(),
+            border: LazyLock::default(),
             buffer: Mutex::new(WriteBuffer::new(layout.chunk_size)),
             progress: Notify::new(),
             buffered_at: AtomicU64::new(0),
@@ -134,7 +134,7 @@ impl OpenFile {
             is_reporting: AtomicBool::new(false),
             is_unlisted: AtomicBool::new(false),
             handles: AtomicUsize::new(0),
-            resuming: Arc::default(),
+            resuming: LazyLock::default(),
             reservation: Reservation::default(),
             layout,
             holds: Mutex::default(),
@@ -362,7 +362,7 @@ impl OpenFile {
         };
         self.state.get(|state| {
             let since = state.attributes().since?;
-            let is_valid = !leases.left(&Fact::Inode(self.inode), since).is_zero();
+            let is_valid = leases.is_valid(&Fact::Inode(self.inode), since);
             Some((is_valid.then(|| state.shown(buffered))??, since))
         })
     }

@@ -51,7 +51,12 @@ use std::{
 };
 
 use client::{Found, Requester};
-use common::{buf::RegisteredBuf, config::memory::scaled, env::Instant, sync::Mutex};
+use common::{
+    buf::RegisteredBuf,
+    config::memory::{enlarged, scaled},
+    env::Instant,
+    sync::{Idle, Skippable},
+};
 use types::{id::InodeId, status::Status};
 
 pub use self::read_parts::ReadParts;
@@ -94,7 +99,7 @@ pub(crate) struct ReadAhead {
 
 #[derive(Debug)]
 struct Table {
-    files: Mutex<Files>,
+    files: Skippable<Files>,
     memory: Arc<AtomicUsize>,
     memory_max: AtomicUsize,
 }
@@ -154,6 +159,12 @@ impl Drop for Fetch {
         if let Some(observed) = files.observed.get_mut(&self.inode) {
             observed.fetched.fail(self.number);
         }
+    }
+}
+
+impl Idle for Files {
+    fn is_idle(&self) -> bool {
+        self.observed.is_empty()
     }
 }
 
@@ -239,7 +250,7 @@ impl Table {
         let bytes = usize::try_from(range.end - range.start).ok()?;
         let bytes = bytes.next_power_of_two();
         let of_file = &files.observed.get(&inode)?.memory;
-        let of_file = Memory::reserve(of_file, bytes, FILE_BYTES_MAX)?;
+        let of_file = Memory::reserve(of_file, bytes, enlarged(FILE_BYTES_MAX))?;
         loop {
             let max = self.memory_max.load(Ordering::Relaxed);
             match Memory::reserve(&self.memory, bytes, max) {
@@ -294,7 +305,7 @@ impl ReadAhead {
             client: client.clone(),
             uses: uses.clone(),
             table: Arc::new(Table {
-                files: Mutex::default(),
+                files: Skippable::default(),
                 memory: Arc::default(),
                 memory_max: AtomicUsize::new(scaled(TOTAL_BYTES_MAX)),
             }),
@@ -315,7 +326,11 @@ impl ReadAhead {
     /// Forgets what was fetched of a file, and what is being fetched. Later reads get newer data.
     pub(crate) fn forget(&self, inode: InodeId) {
         // Freed after the lock is released.
-        let _forgotten = self.table.files.lock().observed.remove(&inode);
+        let _forgotten = self
+            .table
+            .files
+            .lock_unless_idle()
+            .and_then(|mut it| it.observed.remove(&inode));
     }
 
     /// The data of a range that is not empty, if all of it was fetched. Also starts to fetch what

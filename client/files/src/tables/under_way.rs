@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-use common::sync::Mutex;
+use common::sync::{Idle, Sharded, Skippable};
 use tokio::sync::Notify;
 use types::id::InodeId;
 
@@ -28,13 +28,14 @@ pub(crate) enum Work {
     RingWrite,
 }
 
-/// The number rises with each piece of work.
+/// The number rises with each piece of work on the inode.
 type Key = (Work, InodeId, u64);
 
 /// All work that is under way, by kind and inode.
 #[derive(Debug, Default)]
 pub(crate) struct UnderWay {
-    table: Mutex<Table>,
+    /// By inode.
+    shards: Sharded<Skippable<Table>>,
     ended: Notify,
 }
 
@@ -44,13 +45,19 @@ struct Table {
     last: u64,
 }
 
+impl Idle for Table {
+    fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+}
+
 /// Work on an inode counts as under way until this is dropped.
 #[derive(Debug)]
 pub struct WorkGuard(Arc<UnderWay>, Key);
 
 impl Drop for WorkGuard {
     fn drop(&mut self) {
-        let was_running = self.0.table.lock().running.remove(&self.1);
+        let was_running = self.0.shards.of(self.1.1.0).lock().running.remove(&self.1);
         assert!(was_running, "only its guard ends a piece of work");
         self.0.ended.notify_waiters();
     }
@@ -62,7 +69,7 @@ fn up_to(work: Work, inode: InodeId, last: u64) -> RangeInclusive<Key> {
 
 impl UnderWay {
     pub(crate) fn begin(self: &Arc<Self>, work: Work, inode: InodeId) -> WorkGuard {
-        let table = &mut *self.table.lock();
+        let table = &mut *self.shards.of(inode.0).lock();
         table.last += 1;
         let key = (work, inode, table.last);
         table.running.insert(key);
@@ -74,16 +81,18 @@ impl UnderWay {
     }
 
     fn has_any(&self, keys: RangeInclusive<Key>) -> bool {
-        let running = &self.table.lock().running;
-        // Each request of the kernel asks, and the table is usually empty.
-        !running.is_empty() && running.range(keys).next().is_some()
+        let table = self.shards.of(keys.start().1.0).lock_unless_idle();
+        table.is_some_and(|table| table.running.range(keys).next().is_some())
     }
 
     /// The inodes that have work of this kind.
     pub(crate) fn inodes(&self, work: Work) -> BTreeSet<InodeId> {
         let keys = (work, InodeId(0), 0)..=(work, InodeId(u64::MAX), u64::MAX);
-        let table = self.table.lock();
-        table.running.range(keys).map(|key| key.1).collect()
+        let mut inodes = BTreeSet::new();
+        for table in self.shards.all().filter_map(Skippable::lock_unless_idle) {
+            inodes.extend(table.running.range(keys.clone()).map(|key| key.1));
+        }
+        inodes
     }
 
     /// Waits until an inode has no work of this kind, also none that begins meanwhile.
@@ -93,7 +102,7 @@ impl UnderWay {
 
     /// Waits for the work of this kind that has begun before this call.
     pub(crate) fn until_earlier_end(&self, work: Work, inode: InodeId) -> impl Future<Output = ()> {
-        let last = self.table.lock().last;
+        let last = self.shards.of(inode.0).lock().last;
         self.until_ended(up_to(work, inode, last))
     }
 

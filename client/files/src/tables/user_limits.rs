@@ -2,7 +2,8 @@
 //!
 //! Each user (`Tenant`) has a number of permits for operations that need storage nodes, and as many
 //! for those that need metadata servers only. An operation without a permit waits in memory, and
-//! others continue.
+//! others continue. Each I/O thread first uses some permits and memory of its own for its reads, so
+//! that the threads share no lock (protocol BA9).
 
 use std::{
     collections::BTreeMap,
@@ -13,12 +14,17 @@ use std::{
 };
 
 use client::Origin;
-use common::{config::memory::scaled, env::Instant, sync::Mutex};
+use common::{
+    config::memory::scaled,
+    env::{Instant, PerThread},
+    sync::Mutex,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     background::{Background, Counted},
     budget::{Budget, Portion, Route},
+    thread_budgets::ThreadBudgets,
 };
 use crate::{cache::Tenant, operation};
 
@@ -29,6 +35,10 @@ const DATA_BYTES_MAX: usize = 1 << 30;
 const READ_BYTES_MAX: usize = 512 << 20;
 /// Memory for reads that each user has besides, so that no user waits for the reads of others.
 const READ_BYTES_OWN: usize = 8 << 20;
+/// Memory for the reads of each I/O thread.
+const THREAD_BYTES_MAX: usize = 32 << 20;
+/// A thread has one permit for so much of that memory, which is the most that a small read needs.
+const BYTES_OF_PERMIT: usize = 64 << 10;
 /// The operations of each user that can wait for others without a permit.
 const PARKED_MAX: usize = 4096;
 /// The unit in which this memory is counted.
@@ -85,46 +95,46 @@ impl Permit {
 pub(crate) struct UserLimits {
     pub(crate) under_way: Background,
     metadata: Arc<Budget>,
-    storage: Arc<Budget>,
-    pub(crate) parked: Arc<Budget>,
-    data: Arc<Semaphore>,
+    storage: ThreadBudgets,
     reads: Arc<Semaphore>,
     own_reads: UserPermits,
+    reads_of_threads: PerThread<Arc<Semaphore>>,
+    pub(crate) parked: Arc<Budget>,
+    data: Arc<Semaphore>,
     has_ended: AtomicBool,
 }
 
 impl UserLimits {
     /// Each user has `max` permits of each kind.
     pub(crate) fn new(max: usize) -> Self {
+        let thread_max = max.min(scaled(THREAD_BYTES_MAX) / BYTES_OF_PERMIT);
         Self {
             under_way: Background::default(),
             metadata: Budget::for_each_user(max),
-            storage: Budget::for_each_user(max),
-            parked: Budget::for_each_user(PARKED_MAX),
-            data: Arc::new(Semaphore::new(scaled(DATA_BYTES_MAX).div_ceil(PAGE_BYTES))),
+            storage: ThreadBudgets::new(Budget::for_each_user, max, thread_max),
             reads: Arc::new(Semaphore::new(scaled(READ_BYTES_MAX) / PAGE_BYTES)),
             own_reads: UserPermits::new(READ_BYTES_OWN / PAGE_BYTES),
+            reads_of_threads: PerThread::default(),
+            parked: Budget::for_each_user(PARKED_MAX),
+            data: Arc::new(Semaphore::new(scaled(DATA_BYTES_MAX).div_ceil(PAGE_BYTES))),
             has_ended: AtomicBool::new(false),
-        }
-    }
-
-    fn permits(&self, needs: Needs) -> (&Arc<Budget>, Route) {
-        match needs {
-            Needs::Metadata => (&self.metadata, Route::Any),
-            Needs::Storage(route) => (&self.storage, route),
         }
     }
 
     /// Waits for a permit of a user.
     pub(crate) async fn permit(&self, user: Tenant, needs: Needs) -> Portion {
-        let (permits, route) = self.permits(needs);
-        permits.take(user, route, 0, 1).await
+        match needs {
+            Needs::Metadata => self.metadata.take(user, Route::Any, 0, 1).await,
+            Needs::Storage(route) => self.storage.take(user, route, 0, 1).await,
+        }
     }
 
     /// Whether a user would get a permit without a wait.
     pub(crate) fn has_permit(&self, user: Tenant, needs: Needs) -> bool {
-        let (permits, route) = self.permits(needs);
-        permits.has_room(user, route, 1)
+        match needs {
+            Needs::Metadata => self.metadata.has_room(user, Route::Any),
+            Needs::Storage(route) => self.storage.has_room(user, route),
+        }
     }
 
     /// Whether operations of a user that need storage nodes have to wait for a permit.
@@ -140,6 +150,17 @@ impl UserLimits {
     /// Waits for memory for `bytes` that a program of this user reads.
     pub(crate) async fn read_memory(&self, user: Tenant, bytes: usize) -> Permit {
         let pages = pages(bytes, READ_BYTES_OWN);
+        let make = || Arc::new(Semaphore::new(scaled(THREAD_BYTES_MAX) / PAGE_BYTES));
+        for reads in self
+            .reads_of_threads
+            .get(make)
+            .into_iter()
+            .chain([&self.reads])
+        {
+            if let Ok(_held) = reads.clone().try_acquire_many_owned(pages) {
+                return Permit { _held };
+            }
+        }
         let shared = Permit::of(self.reads.clone(), pages);
         let own = Permit::of(self.own_reads.of(user), pages);
         tokio::select! {
@@ -204,8 +225,10 @@ impl UserPermits {
 
 #[cfg(test)]
 mod tests {
+    use common::env::IoThreads;
     use futures::FutureExt;
     use tokio::task::unconstrained;
+    use types::id::NodeId;
 
     use super::*;
 
@@ -226,6 +249,23 @@ mod tests {
         drop(permits);
         assert!(take(7, STORAGE).is_some());
         assert!(take(10, STORAGE).is_some());
+    }
+
+    /// Checks protocol HM7 and BA9.3.
+    #[tokio::test]
+    async fn reads_of_an_io_thread_that_wait_for_one_node_leave_memory_for_the_others() {
+        let (admission, user) = (UserLimits::new(4096), 7.into());
+        let read = |node| {
+            let needs = Needs::Storage(Route::Reads(NodeId(node)));
+            let permit = unconstrained(admission.permit(user, needs)).now_or_never()?;
+            let memory = unconstrained(admission.read_memory(user, BYTES_OF_PERMIT));
+            Some((permit, memory.now_or_never()?))
+        };
+        IoThreads::new(1, 1).enter(0, || {
+            let stuck: Vec<_> = std::iter::from_fn(|| read(1)).collect();
+            assert!(stuck.len() * BYTES_OF_PERMIT > THREAD_BYTES_MAX);
+            assert!(read(2).is_some());
+        });
     }
 
     #[tokio::test]

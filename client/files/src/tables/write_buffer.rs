@@ -28,6 +28,7 @@ use std::{
 
 use common::{
     buf::{BUF_ALIGN, BufPool, RegisteredBuf, SharedBuf},
+    config::memory::enlarged,
     env::Instant,
 };
 use handover::{Handover, HandoverRecord, Kind};
@@ -542,7 +543,8 @@ impl WriteBuffer {
 
     /// The next bytes to send. The caller sends them and then calls `sent`.
     pub(crate) fn next(&mut self, memory: Memory<'_>) -> Option<Batch> {
-        let is_full = self.sending >= SENDING_MAX || self.sending_bytes >= SENDING_BYTES_MAX;
+        let is_full = self.sending >= enlarged(SENDING_MAX)
+            || self.sending_bytes >= enlarged(SENDING_BYTES_MAX);
         if is_full {
             return None;
         }

@@ -20,7 +20,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use common::sync::Mutex;
+use common::sync::{Idle, Skippable};
 use handover::{Counter, Field, Handover, HandoverRecord, Kind};
 use serde::{Deserialize, Serialize};
 use types::{id::InodeId, status::Status};
@@ -30,7 +30,7 @@ const FILES_MAX: usize = 10_000;
 
 /// The failed writes of each file, kept so that later calls can report them.
 #[derive(Debug, Default)]
-pub(crate) struct WriteErrors(Mutex<Failures>);
+pub(crate) struct WriteErrors(Skippable<Failures>);
 
 #[derive(Debug, Default)]
 struct Failures {
@@ -39,6 +39,12 @@ struct Failures {
     last: u64,
     /// The newest failure of each file.
     files: BTreeMap<InodeId, Failure>,
+}
+
+impl Idle for Failures {
+    fn is_idle(&self) -> bool {
+        self.last == 0 && self.files.is_empty()
+    }
 }
 
 impl Failures {
@@ -105,7 +111,7 @@ impl WriteErrors {
             };
             failures.files.insert(inode, failure);
         }
-        Self(Mutex::new(failures))
+        Self(Skippable::new(failures))
     }
 
     /// For a handle that the previous process has opened after so many failures.
@@ -167,7 +173,9 @@ impl WriteErrors {
 
     /// For a handle that is opened now.
     pub(crate) fn opened(&self, inode: InodeId) -> SeenErrors {
-        let failures = self.0.lock();
+        let Some(failures) = self.0.lock_unless_idle() else {
+            return Self::resumed(0);
+        };
         let unseen = failures.files.get(&inode);
         let unseen = unseen.filter(|failure| !failure.is_synced);
         let synced = unseen.map_or(failures.last, |failure| failure.number - 1);
@@ -194,7 +202,8 @@ impl WriteErrors {
     /// # Errors
     /// The newest failure since the handle was opened.
     pub(crate) fn closed(&self, inode: InodeId, seen: &SeenErrors) -> Result<(), Status> {
-        match self.0.lock().files.get(&inode) {
+        let failures = self.0.lock_unless_idle();
+        match failures.as_ref().and_then(|it| it.files.get(&inode)) {
             Some(failure) if failure.number > seen.opened => Err(failure.status.clone()),
             _ => Ok(()),
         }

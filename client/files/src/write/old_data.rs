@@ -13,15 +13,11 @@ use std::{
     time::Duration,
 };
 
-use client::{MaySend, StorageClient};
-use common::{
-    buf::Payload,
-    env::{Instant, Mistake},
-};
+use client::MaySend;
+use common::env::{Instant, Mistake};
 use types::{
     rpc::meta::{GetAttr, InodeRequest},
     status::{Status, StatusCode},
-    timeouts::{NO_LIMIT, SEND_LIMIT},
 };
 
 use crate::{locks::lock_has_ended, tables::open_file::OpenFile, write::Writes};
@@ -156,39 +152,5 @@ impl Writes {
                 .ok_or_else(|| lock_has_ended(file).unknown())
         };
         self.ctx.while_certain(check, writing).await
-    }
-
-    /// Writes for a program that waits. If the outcome stays unknown for so long that the replicas
-    /// may forget it, this is checked and sent anew, like buffered data (protocol HM3).
-    pub(crate) async fn write_directly(
-        &self,
-        storage: &StorageClient,
-        file: &OpenFile,
-        offset: u64,
-        data: Payload,
-    ) -> Result<(), Status> {
-        let (mut written_again, seen_ns) = (false, file.seen_ns());
-        loop {
-            let writing = pin!(
-                self.ctx
-                    .write_content(storage, file, offset, data.clone(), None)
-            );
-            match self.under_locks(file, writing).await {
-                Err(status)
-                    if status.code == StatusCode::DeadlineExceeded
-                        && self.ctx.waits_without_limit() =>
-                {
-                    let waited = self.ctx.env().now() + NO_LIMIT - self.ctx.deadline()?;
-                    let since_ns = self.ctx.env().wall().0.saturating_sub(
-                        u64::try_from(waited.max(SEND_LIMIT).as_nanos()).unwrap_or(u64::MAX),
-                    );
-                    let since_ns = since_ns.max(seen_ns);
-                    Box::pin(self.check_unchanged(file, since_ns)).await?;
-                    written_again = true;
-                }
-                written if written_again => return written.map_err(Status::unknown),
-                written => return written,
-            }
-        }
     }
 }

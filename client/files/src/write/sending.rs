@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use client::{AppendRecord, Requester, StorageClient, WriteRange};
+use client::{AppendRecord, Requester, StorageClient};
 use common::{
     backoff::Backoff,
     buf::{Payload, SharedBuf},
@@ -42,8 +42,8 @@ const IDLE_TICKS: u32 = 100;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// The results of runs, each with the index of its run.
-type Results = Vec<(usize, Result<(), Status>)>;
+/// The result of each run.
+type Results = Vec<Result<(), Status>>;
 
 impl Writes {
     /// Sends the data of a file when it is old enough.
@@ -226,14 +226,17 @@ impl Writes {
             let deadline = self.ctx.env().now() + SEND_LIMIT;
             let storage = self.ctx.client.storage.until(deadline);
             let (mut ends, mut again) = (Vec::new(), Vec::new());
-            for (index, written) in self.write_all(&storage, file, &left).await {
-                let (offset, data) = &left[index];
+            let results = self.write_all(&storage, file, &left).await;
+            for ((offset, data), written) in left.iter().zip(results) {
                 match written {
                     Ok(()) => ends.push(offset + data.len() as u64),
                     Err(status) if status.is_final_refusal() => result = Err(status),
                     Err(status) => {
-                        let file_name = self.ctx.describe(file.inode);
-                        tracing::warn!(file = file_name, offset, %status, "written data waits for its chain");
+                        // Thousands of runs can share one update.
+                        if again.is_empty() {
+                            let file_name = self.ctx.describe(file.inode);
+                            tracing::warn!(file = file_name, offset, %status, "written data waits for its chain");
+                        }
                         note_failure(file, &status);
                         again.push((*offset, data.clone()));
                     }
@@ -300,7 +303,7 @@ impl Writes {
     }
 
     /// Writes runs to the top layer, and those that a seal refuses to the next one.
-    async fn write_all(
+    pub(super) async fn write_all(
         &self,
         storage: &StorageClient,
         file: &OpenFile,
@@ -311,18 +314,26 @@ impl Writes {
             Err(status) => return fail_all(runs, &status),
         };
         let mut results = write_to(storage, &top, runs).await;
-        for (index, result) in &mut results {
+        let mut outdated = runs.iter().zip(&mut results).filter_map(|(run, result)| {
             let mut failed = None;
-            if Outdated::note(&mut failed, &top, result) {
-                let (offset, data) = runs[*index].clone();
-                *result = Box::pin(self.ctx.write_content(
-                    storage,
-                    file,
-                    offset,
-                    Payload::Buffer(data),
-                    failed,
-                ))
-                .await;
+            Outdated::note(&mut failed, &top, result).then_some((run, result, failed))
+        });
+        // The first one finds the next layer, and the others share their updates there.
+        if let Some(((offset, data), result, failed)) = outdated.next() {
+            let (others, earlier): (Vec<_>, Vec<_>) =
+                outdated.map(|it| (it.0.clone(), it.1)).unzip();
+            let data = Payload::Buffer(data.clone());
+            *result = Box::pin(self.ctx.write_content(storage, file, *offset, data, failed)).await;
+            let later = match &*result {
+                Ok(()) if !others.is_empty() => {
+                    Box::pin(self.write_all(storage, file, &others)).await
+                }
+                Ok(()) => Vec::new(),
+                Err(status) => fail_all(&others, status),
+            };
+            for (earlier, later) in earlier.into_iter().zip(later) {
+                let has_run = matches!(earlier, Err(it) if it.outcome == Outcome::Unknown);
+                *earlier = later.map_err(|it| if has_run { it.unknown() } else { it });
             }
         }
         results
@@ -366,34 +377,17 @@ fn note_failure(file: &OpenFile, status: &Status) {
     }
 }
 
-/// The result of each run.
 async fn write_to(storage: &StorageClient, top: &Top<'_>, runs: &[(u64, SharedBuf)]) -> Results {
     for (offset, data) in runs {
         if let Err(status) = top.prepare(storage, *offset, data.len()).await {
             return fail_all(runs, &status);
         }
     }
-    if let [(offset, data)] = runs {
-        let written = storage.write(top.id, top.layout(), *offset, data.clone());
-        return vec![(0, written.await)];
-    }
-    let ranges = runs.iter().map(|(offset, data)| WriteRange {
-        inode: top.id,
-        layout: top.layout(),
-        offset: *offset,
-        data: data.clone(),
-    });
-    let (mut writes, mut results) = (storage.write_many(ranges.collect()), Vec::new());
-    while let Some(written) = writes.next().await {
-        results.push((written.index, written.result));
-    }
-    results
+    storage.write_runs(top.id, top.layout(), runs).await
 }
 
 fn fail_all(runs: &[(u64, SharedBuf)], status: &Status) -> Results {
-    (0..runs.len())
-        .map(|index| (index, Err(status.clone())))
-        .collect()
+    vec![Err(status.clone()); runs.len()]
 }
 
 /// From the first byte of a batch to the last.

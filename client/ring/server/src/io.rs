@@ -17,7 +17,7 @@ use std::{
 };
 
 use client::Found;
-use common::{buf::Loan, sync::Mutex, trace};
+use common::{buf::Loan, env::pin_with, sync::Mutex, trace};
 use files::{
     Departures, Freshness, Landed, Needs, ReadInto, Requester, Route, Tenant, WriteOptions,
 };
@@ -209,7 +209,7 @@ impl SingleIo {
     }
 
     async fn perform_small(self) -> Result<Done, Failure> {
-        let done = Box::pin(self.run_in_budget(0..self.io.length)).await;
+        let done = pin_with(|| self.run_in_budget(0..self.io.length)).await;
         self.refresh_page_cache().await;
         done
     }
@@ -316,13 +316,14 @@ impl SingleIo {
             self.io.file_offset + piece.start,
             kind,
         );
-        let mut running = pin!(self.kind.requester().run(async {
+        let running = pin!(async {
             let memory = pin!(self.shared.budget.take(user, route, priority, bytes));
             let _memory = Requester::unless_left(memory)
                 .await
                 .ok_or(Errno::CANCELED)?;
-            Box::pin(self.run(piece, route)).await
-        }));
+            pin_with(|| self.run(piece, route)).await
+        });
+        let mut running = pin!(self.kind.requester().run(running));
         tokio::select! {
             biased;
             done = &mut running => return done,
@@ -338,13 +339,13 @@ impl SingleIo {
         let files = &self.shared.files;
         // The time limit begins after this. Otherwise I/Os would fail only because there are many.
         let _permit = files.admit(self.kind.tenant, Needs::Storage(route)).await?;
-        let work = async {
+        let work = pin!(async {
             match self.kind.direction {
                 Direction::Read => self.read(part).await,
                 // Much larger than the future of a read.
-                Direction::Write => Box::pin(self.write(part)).await,
+                Direction::Write => pin_with(|| self.write(part)).await,
             }
-        };
+        });
         // The mount ends.
         let limited = files.operation(work).ok_or(Errno::NOTCONN)?;
         let request = trace::Request::new(files.env(), self.name());

@@ -402,7 +402,7 @@ mod tests {
             &Env::real(),
             &Handover::default(),
             &Arc::default(),
-            &Arc::default(),
+            &Arc::new(Quotas::new(0)),
         )
     }
 

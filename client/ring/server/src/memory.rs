@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn sessions_share_memory_of_a_fixed_size() {
-        let (env, quotas) = (Env::real(), Arc::default());
+        let (env, quotas) = (Env::real(), Arc::new(Quotas::new(0)));
         let create = |size| Memory::create(&env, &quotas, 1, size);
         let memory = create(8000).unwrap();
         memory.write(5000, b"bytes").unwrap();
@@ -291,7 +291,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_memory_of_ended_programs_is_freed() {
-        let (env, quotas) = (Env::real(), Arc::default());
+        let (env, quotas) = (Env::real(), Arc::new(Quotas::new(0)));
         let memory = Memory::create(&env, &quotas, 1, 1 << 20).unwrap();
         let file = Arc::downgrade(&memory.file());
         drop(memory);
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_program_has_to_use_its_memory_before_the_daemon_does() {
-        let (env, quotas) = (Env::real(), Arc::default());
+        let (env, quotas) = (Env::real(), Arc::new(Quotas::new(0)));
         let create = |size| Memory::create(&env, &quotas, 1, size).unwrap();
         // Most of the unused memory that a user may have.
         let small = create(quotas.limit_of_one(Resource::UnusedBytes) - 4096);
@@ -318,7 +318,7 @@ mod tests {
 
     #[tokio::test]
     async fn few_pages_of_a_user_stay_mapped() {
-        let (env, quotas) = (Env::real(), Arc::default());
+        let (env, quotas) = (Env::real(), Arc::new(Quotas::new(0)));
         let create = |size| Memory::create(&env, &quotas, 1, size).unwrap();
         let first = create(quotas.limit_of_one(Resource::MappedBytes));
         let second = create(1 << 20);

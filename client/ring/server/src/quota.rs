@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use common::sync::Mutex;
+use common::{env::PerThread, sync::Mutex};
 use files::Tenant;
 use rustix::{
     io::Errno,
@@ -42,7 +42,7 @@ pub(crate) enum Resource {
     Openings,
     /// Registered files. Each needs about a kilobyte.
     Files,
-    /// I/Os under way. Each needs about 20 KB.
+    /// I/Os under way. Each needs about 20 KB. Each I/O thread counts its own (protocol BA9).
     Ios,
 }
 
@@ -63,7 +63,10 @@ pub(crate) struct Quotas {
     descriptors: u64,
     /// The user who has mounted the file system.
     owner: u32,
-    used: Mutex<Used>,
+    /// The number of I/O threads.
+    threads: u64,
+    used: Arc<Mutex<Used>>,
+    ios_of_threads: PerThread<Arc<Mutex<Used>>>,
 }
 
 #[derive(Debug, Default)]
@@ -72,28 +75,29 @@ struct Used {
     by_user: BTreeMap<Tenant, [u64; RESOURCES]>,
 }
 
-impl Default for Quotas {
-    fn default() -> Self {
-        Self {
-            memory_bytes: common::config::memory::machine_memory_bytes(),
-            own_bytes: common::config::memory::memory_bytes(),
-            descriptors: getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX),
-            owner: geteuid().as_raw(),
-            used: Mutex::default(),
-        }
-    }
-}
-
 /// A part of the quota of a user. Given back when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Share {
-    quotas: Arc<Quotas>,
+    used: Arc<Mutex<Used>>,
     user: Tenant,
     resource: Resource,
     amount: u64,
 }
 
 impl Quotas {
+    /// For a mount with so many I/O threads.
+    pub(crate) fn new(threads: usize) -> Self {
+        Self {
+            memory_bytes: common::host::machine_memory_bytes(),
+            own_bytes: common::host::memory_bytes(),
+            descriptors: getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX),
+            owner: geteuid().as_raw(),
+            threads: threads as u64,
+            used: Arc::default(),
+            ios_of_threads: PerThread::default(),
+        }
+    }
+
     /// The most that all users together can have. The usual limits of a process are 524,288
     /// descriptors and 65,530 mappings. A session takes two descriptors, a ring one, and memory up
     /// to three. So the mount keeps a fifth of a lower limit for its connections.
@@ -101,7 +105,7 @@ impl Quotas {
         match resource {
             Resource::Sessions => 8192.min(self.descriptors / 8),
             Resource::Rings | Resource::Memories => 16_384.min(self.descriptors / 8),
-            Resource::Ios => 16_384.min(self.own_bytes >> 17),
+            Resource::Ios => 16_384.min((self.own_bytes >> 17) / (1 + self.threads)),
             Resource::RingBytes => (2 << 30).min(self.own_bytes / 8),
             // The first user can register as much as the machine has.
             Resource::MemoryBytes => self.memory_bytes.saturating_mul(2),
@@ -122,13 +126,15 @@ impl Quotas {
     /// # Errors
     /// `MFILE` when the user has too much already.
     pub(crate) fn take(
-        self: &Arc<Self>,
+        &self,
         user: impl Into<Tenant>,
         resource: Resource,
         amount: u64,
     ) -> Result<Share, Errno> {
         let user = user.into();
-        let mut used = self.used.lock();
+        let own = (resource == Resource::Ios).then(|| self.ios_of_threads.get(Arc::default));
+        let counts = own.flatten().unwrap_or(&self.used);
+        let mut used = counts.lock();
         let by_all = used.by_all[resource as usize].saturating_add(amount);
         let known = used.by_user.get(&user);
         let by_user = known.map_or(0, |used| used[resource as usize]);
@@ -142,7 +148,7 @@ impl Quotas {
         used.by_all[resource as usize] = by_all;
         used.by_user.entry(user).or_default()[resource as usize] = by_user;
         Ok(Share {
-            quotas: self.clone(),
+            used: counts.clone(),
             user,
             resource,
             amount,
@@ -156,7 +162,7 @@ impl Share {
         let amount = amount.min(self.amount);
         self.amount -= amount;
         Self {
-            quotas: self.quotas.clone(),
+            used: self.used.clone(),
             amount,
             ..*self
         }
@@ -165,7 +171,7 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let mut used = self.quotas.used.lock();
+        let mut used = self.used.lock();
         used.by_all[self.resource as usize] -= self.amount;
         if let Some(by_user) = used.by_user.get_mut(&self.user) {
             by_user[self.resource as usize] -= self.amount;
@@ -182,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_user_leaves_as_much_as_it_has() {
-        let quotas = Arc::new(Quotas::default());
+        let quotas = Arc::new(Quotas::new(0));
         let take = |user: u32, resource, amount| quotas.take(user, resource, amount);
         let half = quotas.max(Resource::Rings) / 2;
         let first = take(1, Resource::Rings, half).unwrap();
@@ -211,7 +217,7 @@ mod tests {
     fn many_users_leave_something_for_root_and_the_owner_of_the_mount() {
         let quotas = Arc::new(Quotas {
             owner: 1000,
-            ..Quotas::default()
+            ..Quotas::new(0)
         });
         let take = |user| take_all(&quotas, user, Resource::Sessions);
         let others: Vec<_> = (1..100).map(take).collect();
@@ -221,7 +227,7 @@ mod tests {
 
     #[test]
     fn root_in_a_container_leaves_something_for_other_containers_and_has_no_reserve() {
-        let quotas = Arc::new(Quotas::default());
+        let quotas = Arc::new(Quotas::new(0));
         let take = |namespace| {
             let scope = files::Scope::Container(namespace);
             let one = || quotas.take(Tenant { user: 0, scope }, Resource::Sessions, 1);
@@ -235,11 +241,11 @@ mod tests {
     #[test]
     fn programs_leave_descriptors_for_the_mount() {
         let limit = getrlimit(Limit::Nofile).current;
-        assert_eq!(Quotas::default().descriptors, limit.unwrap_or(u64::MAX));
+        assert_eq!(Quotas::new(0).descriptors, limit.unwrap_or(u64::MAX));
         for descriptors in [1024, 20_000] {
             let quotas = Arc::new(Quotas {
                 descriptors,
-                ..Quotas::default()
+                ..Quotas::new(0)
             });
             let each = [
                 (Resource::Sessions, 2),
@@ -258,7 +264,7 @@ mod tests {
 
     #[test]
     fn the_memory_of_the_machine_is_known() {
-        let quotas = Arc::new(Quotas::default());
+        let quotas = Arc::new(Quotas::new(0));
         let all = quotas.take(1, Resource::MemoryBytes, quotas.memory_bytes);
         assert!(all.is_ok());
     }

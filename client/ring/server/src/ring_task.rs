@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use common::shutdown::ShutdownSignal;
+use common::{env::pin_with, shutdown::ShutdownSignal};
 use files::Barrier;
 use futures::{
     FutureExt as _,
@@ -26,6 +26,8 @@ use tokio::{sync::mpsc, task::yield_now};
 use crate::{
     batching::Batching,
     io::{Io, Kind, Results, SingleIo, batch::Batch},
+    memory::Memory,
+    open_file::OpenFile,
     process::Process,
     queue::{Queue, TooManyRequests},
     quota::{Resource, Share},
@@ -344,8 +346,10 @@ impl RingTask {
         running: &mut Ios,
     ) {
         let (mut reads, most) = (Vec::new(), taken.len());
+        let (mut files, mut memories) = (self.tables.files.reader(), self.tables.memories.reader());
         for (request, kept) in taken {
-            let io = match self.check(&request) {
+            let (file, memory) = (files(request.file), memories(request.memory));
+            let io = match self.check(&request, file, memory) {
                 Ok(io) if io.fits_batch(&self.shared, &self.kind) => {
                     reads.reserve(most - reads.len());
                     reads.push(Some((io, request.id, kept)));
@@ -361,7 +365,7 @@ impl RingTask {
                 .ok()
                 .filter(|_| kind.direction == Direction::Write);
             let locks = write.map(|io| shared.files.keep_locks(io.file.open.inode));
-            running.push(Box::pin(async move {
+            running.push(pin_with(|| async move {
                 let result = match io {
                     Ok(io) => {
                         SingleIo {
@@ -388,15 +392,18 @@ impl RingTask {
                 reads,
                 share,
             };
-            running.push(Box::pin(async move { batch.perform(&results).await }));
+            running.push(pin_with(|| async move { batch.perform(&results).await }));
         }
     }
 
     /// The program has made these checks too, but it is not trusted.
-    fn check(&self, request: &Request) -> Result<Io, Errno> {
-        let file = self.tables.files.get(request.file).ok_or(Errno::BADF)?;
-        let memory = self.tables.memories.get(request.memory);
-        let memory = memory.ok_or(Errno::FAULT)?;
+    fn check(
+        &self,
+        request: &Request,
+        file: Option<Arc<OpenFile>>,
+        memory: Option<Arc<Memory>>,
+    ) -> Result<Io, Errno> {
+        let (file, memory) = (file.ok_or(Errno::BADF)?, memory.ok_or(Errno::FAULT)?);
         let is_allowed = match self.kind.direction {
             Direction::Read => file.open.can_read,
             Direction::Write => file.open.can_write,

@@ -7,13 +7,15 @@ use common::{
     env::{IoThreads, LineDecision, LineLimit, Polling},
     sync::Mutex,
 };
-use files::{Budget, FileSystem, Tenant};
+use files::{Budget, FileSystem, Tenant, ThreadBudgets};
 
 use crate::{memory::ids::Memories, quota::Quotas, stalls::Stalls, tables::Tables};
 
 /// The memory for the data of all I/Os. One user can use half of it, which is several times what a
 /// fast network link needs to be busy.
 const DATA_BYTES_MAX: usize = 256 << 20;
+/// The memory that each I/O thread has besides, for its small reads.
+const THREAD_BYTES_MAX: usize = 32 << 20;
 
 /// Lines about programs that break the rules, in each period. A program can cause as many as it
 /// likes.
@@ -30,7 +32,8 @@ pub(crate) struct RingSessions {
     pub(crate) polling: Polling,
     /// For the rings that read.
     pub(crate) threads: IoThreads,
-    pub(crate) budget: Arc<Budget>,
+    /// The memory for the data of I/Os.
+    pub(crate) budget: ThreadBudgets,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) stalls: Stalls,
     pub(crate) memories: Arc<Memories>,
@@ -44,9 +47,13 @@ impl RingSessions {
         Self {
             files,
             polling,
+            quotas: Arc::new(Quotas::new(threads.count())),
             threads,
-            budget: Budget::shared(scaled(DATA_BYTES_MAX)),
-            quotas: Arc::default(),
+            budget: ThreadBudgets::new(
+                Budget::shared,
+                scaled(DATA_BYTES_MAX),
+                scaled(THREAD_BYTES_MAX).min(THREAD_BYTES_MAX),
+            ),
             stalls: Stalls::default(),
             memories: Arc::default(),
             sessions: Mutex::default(),

@@ -113,13 +113,16 @@ impl UserStalls {
 
     /// Runs an access to memory of the user. It must not wait for anything else.
     pub(crate) fn watch<T>(&self, access: impl FnOnce() -> T) -> T {
-        self.watch_since(self.now(), access)
+        self.watch_since(&mut self.now(), access)
     }
 
-    fn watch_since<T>(&self, began: u64, access: impl FnOnce() -> T) -> T {
+    /// Moves `time` from the start of the access to its end.
+    fn watch_since<T>(&self, time: &mut u64, access: impl FnOnce() -> T) -> T {
+        let began = *time;
         let sleeps = self.is_watched(began).then(thread_sleeps);
         let result = access();
-        let took = Duration::from_nanos(self.now().saturating_sub(began));
+        *time = self.now();
+        let took = Duration::from_nanos(time.saturating_sub(began));
         if took >= SLOW {
             self.note_slow(took, sleeps.is_some_and(|before| thread_sleeps() > before));
         }
@@ -157,12 +160,14 @@ impl UserStalls {
         items: impl IntoIterator<Item = T>,
         mut access: impl FnMut(T),
     ) {
-        let mut items = items.into_iter().peekable();
+        let (mut items, mut time) = (items.into_iter().peekable(), self.now());
         while items.peek().is_some() {
-            self.until_allowed().await;
-            let began = self.now();
-            let together = if self.is_watched(began) { 1 } else { TOGETHER };
-            self.watch_since(began, || {
+            if self.is_paused() {
+                self.until_allowed().await;
+                time = self.now();
+            }
+            let together = if self.is_watched(time) { 1 } else { TOGETHER };
+            self.watch_since(&mut time, || {
                 items.by_ref().take(together).for_each(&mut access)
             });
         }

@@ -75,6 +75,17 @@ impl<T> Table<T> {
         self.0.lock().entries.as_ref()?.get(&number).cloned()
     }
 
+    /// Like `get`, for requests that were taken together. Most of them name the same entry as the
+    /// one before.
+    pub(crate) fn reader(&self) -> impl FnMut(u32) -> Option<Arc<T>> {
+        let mut last = None;
+        move |number| {
+            last.take_if(|(known, _)| *known != number);
+            let (_, entry) = last.get_or_insert_with(|| (number, self.get(number)));
+            entry.clone()
+        }
+    }
+
     pub(crate) fn remove(&self, number: u32) -> Option<Arc<T>> {
         self.0.lock().entries.as_mut()?.remove(&number)
     }

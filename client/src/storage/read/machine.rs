@@ -16,6 +16,7 @@
 //! A buffer has one owner: the part, or one attempt. So a late answer never reaches the bytes that
 //! a caller has got. The memory of a program is only given to the first attempt.
 
+mod choices;
 mod shards;
 
 use std::{collections::VecDeque, task::Waker, time::Duration};
@@ -39,6 +40,7 @@ use types::{
     version::RoutingVersion,
 };
 
+use self::choices::{Choices, Replica};
 pub(super) use self::shards::Decode;
 use super::wanted::{Position, Stored, Wanted};
 use crate::{
@@ -244,6 +246,7 @@ pub(super) struct Machine<M> {
     spare: Vec<(VecDeque<PartId>, VecDeque<Ended<M>>)>,
     pub(super) lanes: Gather<Attempt<M>>,
     choice: TargetChoice,
+    choices: Choices,
     attempt_limit: Duration,
     pub(super) outputs: SmallVec<Output, 8>,
 }
@@ -259,6 +262,7 @@ impl<M: Memory> Machine<M> {
             spare: Vec::new(),
             lanes: Gather::default(),
             choice,
+            choices: Choices::default(),
             attempt_limit,
             outputs: SmallVec::new(),
         }
@@ -287,6 +291,10 @@ impl<M: Memory> Machine<M> {
             is_abandoned: false,
         };
         let call = CallId(self.calls.insert(call));
+        let parts = parts.into_iter();
+        if parts.size_hint().0 > 1 && self.choice.may_repeat() {
+            self.choices.begin();
+        }
         for (wanted, into) in parts {
             let id = PartId(self.parts.insert(Part {
                 wanted,
@@ -307,6 +315,7 @@ impl<M: Memory> Machine<M> {
             entry.order.push_back(id);
             self.ask_or_queue(world, id);
         }
+        self.choices.end();
         call
     }
 
@@ -349,21 +358,28 @@ impl<M: Memory> Machine<M> {
     ) -> Result<Attempt<M>, Status> {
         let part = &mut self.parts[id.0];
         let (range, call) = (part.wanted.chunk, &self.calls[part.call.0]);
-        let chain = part.wanted.chain(world.map)?;
-        let is_leaving = |node| range.length as usize <= SMALL_MAX && self.lanes.is_leaving(node);
-        let ticket = self.choice.choose(
-            world.map,
-            chain,
-            &part.tried,
-            call.user,
-            world.now,
-            is_leaving,
-        );
-        let ticket = ticket.ok_or_else(|| stripe::not_serving(chain))?;
+        let (replica, ticket) = if let Some(replica) = self.choices.follow(&part.wanted) {
+            (replica, self.choice.again(replica.choice))
+        } else {
+            let (map, chain) = (world.map, part.wanted.chain(world.map)?);
+            let is_leaving =
+                |node| range.length as usize <= SMALL_MAX && self.lanes.is_leaving(node);
+            let ticket =
+                self.choice
+                    .choose(map, chain, &part.tried, call.user, world.now, is_leaving);
+            let ticket = ticket.ok_or_else(|| stripe::not_serving(chain))?;
+            let replica = Replica {
+                chain: chain.id,
+                chain_version: chain.version,
+                choice: *ticket,
+            };
+            self.choices.remember(&part.wanted, replica);
+            (replica, ticket)
+        };
         part.tried.push(ticket.target);
         let item = ReadItem {
-            chain: chain.id,
-            chain_version: chain.version,
+            chain: replica.chain,
+            chain_version: replica.chain_version,
             target: ticket.target,
             chunk: range.chunk,
             offset: range.offset,

@@ -5,7 +5,7 @@
 //! reads of different callers share requests (`gather`). The clock, the map, the timer and the lock
 //! of the machine are paid once for each request or reply (protocol BA3).
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use common::{
     buf::{BufPool, Destination, ProgramBuf, RegisteredBuf},
@@ -15,7 +15,7 @@ use common::{
 };
 use discovery::{
     OPERATION_LIMIT, Retries,
-    gather::{Entry as _, given_up, place},
+    gather::{ENTRIES_MAX, Entry as _, given_up, place},
     is_silence,
 };
 use net::{Bulk, Parts};
@@ -138,7 +138,7 @@ impl Shared {
             match output {
                 Output::Request(node) => self
                     .env
-                    .spawn_detached("read", self.clone().read_from(node)),
+                    .spawn_detached_with("read", || self.clone().read_from(node)),
                 Output::Wait(wait) => {
                     drop(self.env.spawn_here("read-retry", self.clone().wait(*wait)))
                 }
@@ -263,9 +263,10 @@ impl Request<'_> {
         } else {
             content.deadline.min(self.sent + limit)
         };
+        let sent = pin!(self.send(content, until));
         let ended = tokio::select! {
             biased;
-            ended = self.send(content, until) => ended,
+            ended = sent => ended,
             () = admitted.overdue(2 * limit), if admitted.sent().is_some() => {
                 let why = format!("node {} did not answer in time", self.node);
                 (Some(Status::new(StatusCode::DeadlineExceeded, why)), Vec::new())
@@ -388,29 +389,33 @@ impl Request<'_> {
         let (now, mut measured) = (shared.env.now(), None);
         let took = now.saturating_duration_since(self.sent);
         let mut checked = SmallVec::<_, 1>::with_capacity(reply.results.len().min(attempts.len()));
+        let mut is_checked = [false; ENTRIES_MAX];
         for (index, result) in reply.results.into_iter().enumerate() {
             let place = place(&reply.parts, index);
-            let Some(mut attempt) = attempts.get_mut(place).and_then(Option::take) else {
+            let attempt = attempts.get_mut(place).and_then(Option::as_mut);
+            let Some(attempt) = attempt.filter(|_| !mem::replace(&mut is_checked[place], true))
+            else {
                 continue;
             };
-            let result = check(&mut attempt, result, shared.endpoint.buffers());
+            let result = check(attempt, result, shared.endpoint.buffers());
             match &result {
-                Ok(_) if measured.replace(attempt.ticket.disk) != Some(attempt.ticket.disk) => {
+                Ok(_) if measured.replace(attempt.ticket.disk()) != Some(attempt.ticket.disk()) => {
                     shared.choice.took(&attempt.ticket, took, now);
                 }
                 Ok(_) => {}
-                Err(status) => self.note_failure(&attempt, status, now),
+                Err(status) => self.note_failure(attempt, status, now),
             }
-            checked.push((attempt, result));
+            checked.push((place, result));
         }
-        drop(attempts);
         if measured.is_some() {
             shared.hedging.took(self.longest, took);
         }
         shared.step(now, |machine, world| {
-            checked
-                .into_iter()
-                .for_each(|(attempt, result)| machine.answered(world, attempt, result));
+            for (place, result) in checked.drain(..) {
+                if let Some(attempt) = attempts[place].take() {
+                    machine.answered(world, attempt, result);
+                }
+            }
         });
     }
 

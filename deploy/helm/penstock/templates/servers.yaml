@@ -8,6 +8,7 @@
 {{- $own := index $.Values $name }}
 {{- $isManager := eq $name "mgmtd" }}
 {{- $isStorage := eq $name "storage" }}
+{{- $isLocal := and $isStorage (not $own.openAdminPort) }}
 ---
 apiVersion: v1
 kind: Service
@@ -20,7 +21,7 @@ spec:
   ports: [{name: admin, port: {{ add $port 10 }}}]
 {{- if not $isStorage }}
 ---
-# Storage nodes have the network of their machine, to which no such policy applies.
+# Storage nodes have the network of their machine, to which no such policy applies. So their admin port is on its loopback address.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 {{ include "penstock.metadata" $role }}
@@ -99,7 +100,7 @@ spec:
             - --data=/var/lib/penstock/{{ $name }}
             - --name=$(POD)
             - --listen=$(IP):{{ $port }}
-            - --admin-listen=$(IP):{{ add $port 10 }}
+            - --admin-listen={{ ternary "127.0.0.1" "$(IP)" $isLocal }}:{{ add $port 10 }}
             {{- if $isManager }}
             - --advertise=$(POD).{{ $release }}-mgmtd.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:{{ $port }}
             {{- else if $isStorage }}
@@ -117,7 +118,7 @@ spec:
             - {name: requests, containerPort: {{ $port }}}
             - {name: admin, containerPort: {{ add $port 10 }}}
           # It says whether the next server may stop. There is no liveness probe, because a restart helps no server that waits for others.
-          readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 2, timeoutSeconds: 5}
+          readinessProbe: {httpGet: {path: /readyz, port: admin{{ if $isLocal }}, host: 127.0.0.1{{ end }}}, periodSeconds: 2, timeoutSeconds: 5}
           resources: {{ toJson $own.resources }}
           {{- if and $isStorage $.Values.rdma }}
           securityContext: {privileged: true}

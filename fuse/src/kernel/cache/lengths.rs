@@ -1,14 +1,14 @@
 //! Answers with the length of a file, in an order that keeps the kernel from showing or storing
 //! zeros (protocol L5, `KernelLength`).
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use common::env::Instant;
 use files::{FileSystem, HandleId};
-use handover::{Field, Found, HandoverRecord, Kind};
+use handover::Kind;
 use types::{id::InodeId, inode::Inode};
 
-use super::{KernelCache, Stale};
+use super::{KernelCache, Stale, length_record::LengthRecord};
 use crate::kernel::{
     length::{Attributes, Caller, KernelLength, ShortRead, Summary, Use},
     threads,
@@ -70,37 +70,6 @@ impl Drop for Shortening<'_> {
     }
 }
 
-/// The `Summary` of an open file, for the next process of the mount.
-#[derive(Debug)]
-pub(super) struct LengthRecord(HandoverRecord);
-
-impl LengthRecord {
-    const LONGEST: Field<u64> = Field::FIRST;
-    const FLAGS: Field<u64> = Field::SECOND;
-    const MAY_CLEAR: u64 = 1;
-    const MAY_BE_LONGER: u64 = 2;
-    const MAY_BE_SHORTER: u64 = 4;
-
-    fn encode(&self, summary: Summary) {
-        let may_clear = Self::MAY_CLEAR * u64::from(summary.may_clear);
-        let may_be_longer = Self::MAY_BE_LONGER * u64::from(summary.may_be_longer);
-        let may_be_shorter = Self::MAY_BE_SHORTER * u64::from(summary.may_be_shorter);
-        self.0
-            .set(Self::FLAGS, may_clear | may_be_longer | may_be_shorter);
-        self.0.set(Self::LONGEST, summary.longest);
-    }
-
-    fn decode(found: &Found<InodeId>) -> Summary {
-        let flags = found.kept.get(Self::FLAGS);
-        Summary {
-            longest: found.kept.get(Self::LONGEST),
-            may_clear: flags & Self::MAY_CLEAR != 0,
-            may_be_shorter: flags & Self::MAY_BE_SHORTER != 0,
-            may_be_longer: flags & Self::MAY_BE_LONGER != 0,
-        }
-    }
-}
-
 impl KernelCache {
     /// Runs an event of `KernelLength`, if the kernel remembers the file.
     pub(crate) fn with_length<T>(
@@ -111,10 +80,11 @@ impl KernelCache {
         self.inodes.with_length(inode, |length, now| {
             let before = length.summary();
             let result = event(length, now);
-            if length.summary() != before
-                && let Some(record) = self.open.lock().record(inode)
-            {
-                record.encode(length.summary());
+            if length.summary() != before {
+                let summary = length.summary();
+                self.open.with_file(inode, |file| {
+                    file.record.iter().for_each(|record| record.encode(summary))
+                });
             }
             result
         })
@@ -123,10 +93,10 @@ impl KernelCache {
     /// Makes sure that the next process of the mount will find the length of a file that is open.
     pub(super) fn record_length(&self, inode: InodeId) {
         let record = |summary| {
-            if let Some(file) = self.open.lock().files.get_mut(&inode) {
+            self.open.with_file(inode, |file| {
                 let new = || LengthRecord(self.handover.keep(Kind::KernelLength, &inode));
                 file.record.get_or_insert_with(new).encode(summary);
-            }
+            });
         };
         // The kernel learns of a file that it creates only with the answer.
         let recorded = (self.inodes).with_length(inode, |length, _| record(length.summary()));
@@ -137,7 +107,7 @@ impl KernelCache {
     pub(crate) fn resume_lengths(&self) {
         for found in self.handover.found::<InodeId>(Kind::KernelLength) {
             let (inode, summary) = (found.content, LengthRecord::decode(&found));
-            if self.open.lock().files.contains_key(&inode) {
+            if self.open.use_of(inode) != Use::Closed {
                 self.inodes.asked_about(inode);
                 self.with_length(inode, |length, now| length.resume(summary, now));
                 self.record_length(inode);
@@ -152,7 +122,7 @@ impl KernelCache {
             length: inode.length(),
             permissions: [inode.mode, inode.uid, inode.gid],
         };
-        let used = self.open.lock().use_of(inode.id);
+        let used = self.open.use_of(inode.id);
         self.with_length(inode.id, |length, now| {
             length.sent(attributes, caller, used, now);
             length.growth().map(|_| inode.id)
@@ -246,9 +216,7 @@ impl KernelCache {
 
     /// Notes the thread that has opened a file.
     pub(crate) fn opened_by(&self, handle: HandleId, thread: u32) {
-        if let Some(state) = self.open.lock().handles.get_mut(&handle) {
-            state.opener = thread;
-        }
+        self.open.with_handle(handle, |state| state.opener = thread);
     }
 
     /// The threads whose processes may have a write that waits for a read
@@ -259,16 +227,13 @@ impl KernelCache {
         inode: InodeId,
         read: &ShortRead,
     ) -> Option<(Vec<u32>, Option<u32>)> {
-        if read.end == read.range.end || self.open.lock().use_of(inode) != Use::Written {
+        if read.end == read.range.end || self.open.use_of(inode) != Use::Written {
             return None;
         }
         let last = self.with_length(inode, |length, _| {
             length.may_be_cut(read).then(|| length.writer())
         })??;
-        let open = self.open.lock();
-        let writing = (open.handles.values())
-            .filter(|it| it.file == Some(inode) && it.writes && !it.is_direct);
-        let openers: BTreeSet<_> = writing.map(|it| it.opener).collect();
+        let openers = self.open.writing_openers(inode);
         Some((openers.into_iter().chain(last).collect(), last))
     }
 

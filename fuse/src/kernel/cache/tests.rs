@@ -1,6 +1,7 @@
 //! What the kernel is made to drop when files are opened that other clients have changed.
 
 use client::MetaLeases;
+use common::sync::Mutex;
 use types::{
     acl::Acls,
     dentry::Name,

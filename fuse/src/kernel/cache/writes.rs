@@ -19,11 +19,11 @@ pub(crate) struct PendingWrite {
 
 impl Drop for PendingWrite {
     fn drop(&mut self) {
-        if let Some(file) = self.cache.open.lock().files.get_mut(&self.inode)
-            && let Some(index) = file.pending.iter().position(|it| *it == self.bytes)
-        {
-            file.pending.swap_remove(index);
-        }
+        self.cache.open.with_file(self.inode, |file| {
+            if let Some(index) = file.pending.iter().position(|it| *it == self.bytes) {
+                file.pending.swap_remove(index);
+            }
+        });
     }
 }
 
@@ -36,9 +36,8 @@ impl KernelCache {
         length: usize,
     ) -> PendingWrite {
         let bytes = offset..offset.saturating_add(length as u64);
-        if let Some(file) = self.open.lock().files.get_mut(&inode) {
-            file.pending.push(bytes.clone());
-        }
+        self.open
+            .with_file(inode, |file| file.pending.push(bytes.clone()));
         let cache = self.clone();
         PendingWrite {
             cache,
@@ -49,9 +48,8 @@ impl KernelCache {
 
     pub(crate) fn has_pending_write(&self, inode: InodeId, bytes: &Range<u64>) -> bool {
         let overlaps = |it: &Range<u64>| it.start < bytes.end && bytes.start < it.end;
-        let open = self.open.lock();
-        open.files
-            .get(&inode)
-            .is_some_and(|file| file.pending.iter().any(overlaps))
+        self.open
+            .with_file(inode, |file| file.pending.iter().any(overlaps))
+            == Some(true)
     }
 }

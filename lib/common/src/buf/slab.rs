@@ -13,7 +13,7 @@
 use std::{
     alloc::{GlobalAlloc, Layout, System, handle_alloc_error},
     any::Any,
-    collections::BTreeMap,
+    collections::{BTreeMap, btree_map::Entry},
     ptr::NonNull,
     sync::{
         Arc,
@@ -183,6 +183,7 @@ impl Slab {
     }
 
     /// The memory at `offset` from the start of the slab.
+    #[inline]
     pub(super) fn at(&self, offset: usize) -> NonNull<u8> {
         assert!(offset <= self.bytes(), "outside of the slab");
         // SAFETY: callers stay inside their extent, and thereby inside the allocation.
@@ -290,22 +291,35 @@ impl FreeExtents {
         Some(free.slab)
     }
 
-    /// Does the same as `take_surplus` with the slabs that have been idle since the last call.
+    /// Does the same as `take_surplus` with the slabs that have been idle since the last call,
+    /// and that are not registered.
     pub(super) fn take_old(&mut self, idle_bytes_max: usize) -> Vec<Arc<Slab>> {
         let newest = std::mem::replace(&mut self.old_count, self.idle_count);
-        self.take_surplus(idle_bytes_max, newest)
+        let is_old =
+            |since, slab: &Slab| since <= newest && slab.region.registrations.lock().is_empty();
+        self.take_surplus(idle_bytes_max, is_old)
     }
 
-    /// Removes idle slabs, of any size, that exceed the limit of the pool, up to the `newest` one
-    /// in the order of `idle_count`. The caller frees them after it has released the lock.
-    pub(super) fn take_surplus(&mut self, idle_bytes_max: usize, newest: u64) -> Vec<Arc<Slab>> {
-        let mut surplus = Vec::new();
+    /// Removes idle slabs, of any size, that exceed the limit of the pool, the oldest ones first.
+    /// `may_go` gets the `idle_since` of each. The caller frees them after releasing the lock.
+    pub(super) fn take_surplus(
+        &mut self,
+        idle_bytes_max: usize,
+        may_go: impl Fn(u64, &Slab) -> bool,
+    ) -> Vec<Arc<Slab>> {
+        let (mut surplus, mut next) = (Vec::new(), 0);
         while self.idle_bytes > idle_bytes_max
-            && let Some(oldest) = self.idle.first_entry().filter(|it| *it.key() <= newest)
-            && let Some(FreeSlab { slab, .. }) = self.slabs.remove(&oldest.remove())
+            && let Some((&since, &key)) = self.idle.range(next..).next()
         {
-            self.idle_bytes -= slab.bytes();
-            surplus.push(slab);
+            next = since + 1;
+            if let Entry::Occupied(free) = self.slabs.entry(key)
+                && may_go(since, &free.get().slab)
+            {
+                let slab = free.remove().slab;
+                self.idle.remove(&since);
+                self.idle_bytes -= slab.bytes();
+                surplus.push(slab);
+            }
         }
         surplus
     }

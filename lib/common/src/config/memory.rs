@@ -1,9 +1,11 @@
-//! How much memory this process may use.
+//! The memory budget of a client, and the limits that follow it.
 
-use std::{fs, path::Path, sync::OnceLock};
+use std::sync::OnceLock;
+
+use crate::host::{self, memory_bytes};
 
 /// About the sum of all limits that a client gives to [`scaled`].
-pub const FULL_BUDGET: u64 = 3 << 30;
+const FULL_BUDGET: u64 = 3 << 30;
 /// With a smaller budget, single requests would not fit into their limits.
 pub const BUDGET_MIN: u64 = 128 << 20;
 
@@ -13,57 +15,21 @@ static BUDGET: OnceLock<u64> = OnceLock::new();
 /// (protocol HS9). The default is half of [`memory_bytes`]. Returns the budget that applies.
 pub fn set_budget(bytes: Option<u64>) -> u64 {
     let bytes = bytes.unwrap_or_else(|| memory_bytes() / 2);
-    *BUDGET.get_or_init(|| bytes.clamp(BUDGET_MIN, FULL_BUDGET))
+    *BUDGET.get_or_init(|| bytes.clamp(BUDGET_MIN, budget_max()))
 }
 
-/// Reduces a limit in proportion to the budget.
+/// The largest budget that a client uses on this host.
+pub fn budget_max() -> u64 {
+    FULL_BUDGET * host::size() as u64
+}
+
+/// Changes a limit in proportion to the budget.
 pub fn scaled(limit: usize) -> usize {
     let share = |budget| usize::try_from(limit as u64 * budget / FULL_BUDGET).ok();
     BUDGET.get().and_then(share).unwrap_or(limit)
 }
 
-/// The memory of the machine.
-pub fn machine_memory_bytes() -> u64 {
-    let machine = rustix::system::sysinfo();
-    machine.totalram.saturating_mul(machine.mem_unit.into())
-}
-
-/// The memory of the machine, or the lowest limit of the cgroups of this process (cgroups(7)).
-pub fn memory_bytes() -> u64 {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits = groups
-        .lines()
-        .filter_map(|line| limit_of(Path::new("/sys/fs/cgroup"), line));
-    limits.fold(machine_memory_bytes(), u64::min)
-}
-
-fn limit_of(root: &Path, line: &str) -> Option<u64> {
-    let (root, name, group) = match line.split_once(':')?.1.split_once(":/")? {
-        ("", group) => (root.to_owned(), "memory.max", group),
-        ("memory", group) => (root.join("memory"), "memory.limit_in_bytes", group),
-        _ => return None,
-    };
-    let read = |group: &Path| {
-        fs::read_to_string(root.join(group).join(name))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
-    };
-    Path::new(group).ancestors().filter_map(read).min()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_limit_of_a_parent_counts() {
-        let root = tempfile::tempdir().unwrap();
-        fs::create_dir_all(root.path().join("pod/node")).unwrap();
-        fs::write(root.path().join("pod/memory.max"), "4096\n").unwrap();
-        fs::write(root.path().join("pod/node/memory.max"), "max\n").unwrap();
-        assert_eq!(limit_of(root.path(), "0::/pod/node"), Some(4096));
-        assert_eq!(limit_of(root.path(), "0::/"), None);
-    }
+/// Like `scaled`, for the limit of one file. It need not shrink, because that of all files does.
+pub fn enlarged(limit: usize) -> usize {
+    scaled(limit).max(limit)
 }

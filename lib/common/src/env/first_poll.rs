@@ -36,13 +36,13 @@ pub(super) fn run(future: Boxed<()>) {
     let Err(future) = run_next(future) else {
         return;
     };
-    NEXT.set(Some(VecDeque::new()));
+    NEXT.with_borrow_mut(|next| *next = Some(VecDeque::new()));
     let mut next = Some(future);
     while let Some(future) = next {
         poll_first(future);
         next = NEXT.with_borrow_mut(|next| next.as_mut()?.pop_front());
     }
-    NEXT.set(None);
+    NEXT.with_borrow_mut(|next| *next = None);
 }
 
 /// Counts a future until it was polled once, or is dropped.
@@ -178,7 +178,7 @@ mod tests {
         let _context = runtime.enter();
         let (sender, seen) = mpsc::channel();
         let (wake, woken) = oneshot::channel();
-        Env::real().start_here("test", async move {
+        Env::real().start_here("test", || async move {
             sender.send(here()).unwrap();
             woken.await.unwrap();
             sender.send(here()).unwrap();
@@ -196,7 +196,7 @@ mod tests {
         let (sender, seen) = mpsc::channel();
         let env = Env::real();
         let (inner, last) = (env.clone(), sender.clone());
-        env.start_here("test", async move {
+        env.start_here("test", || async move {
             let task = sender.clone();
             inner.spawn_detached("test", async move { task.send((2, here())).unwrap() });
             sender.send((1, here())).unwrap();
@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(seen.recv_timeout(LIMIT), Ok(0));
         let (first, second) = (sender.clone(), sender.clone());
         drop(env.spawn("test", async move { first.send(1).unwrap() }));
-        env.start_here("test", async move { second.send(2).unwrap() });
+        env.start_here("test", || async move { second.send(2).unwrap() });
         assert_eq!(seen.try_recv(), Err(mpsc::TryRecvError::Empty));
         drop(free);
         assert_eq!(seen.recv_timeout(LIMIT), Ok(1));
@@ -236,7 +236,7 @@ mod tests {
         while env.shared.not_begun.load(super::Ordering::SeqCst) > 0 {
             thread::yield_now();
         }
-        env.start_here("test", async move { sender.send(3).unwrap() });
+        env.start_here("test", || async move { sender.send(3).unwrap() });
         assert_eq!(seen.try_recv(), Ok(3));
     }
 
@@ -245,7 +245,7 @@ mod tests {
         let runtime = runtime();
         let _context = runtime.enter();
         let (sender, seen) = mpsc::channel();
-        Env::real().start_here("test", async move {
+        Env::real().start_here("test", || async move {
             let mut polls = 0;
             poll_fn(|context| {
                 polls += 1;
@@ -268,7 +268,7 @@ mod tests {
         let runtime = runtime();
         let _context = runtime.enter();
         let (sender, seen) = mpsc::channel::<()>();
-        Env::real().start_here("test", async move {
+        Env::real().start_here("test", || async move {
             let _dropped_by_the_panic = sender;
             panic!("this test panics intentionally");
         });
@@ -283,7 +283,7 @@ mod tests {
             let _context = runtime.enter();
             let env = Env::real();
             let timer = env.clone();
-            env.start_here("test", async move {
+            env.start_here("test", || async move {
                 timer.sleep(100 * LIMIT).await;
                 drop(sender);
             });
@@ -305,7 +305,7 @@ mod tests {
                     .spawn(move || wake.send(()).unwrap())
                     .unwrap()
             });
-            Env::real().start_here("test", async move {
+            Env::real().start_here("test", || async move {
                 let (first, second) = tokio::join!(first.1, second.1);
                 sender.send(first.and(second)).unwrap();
             });

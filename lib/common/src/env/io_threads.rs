@@ -5,47 +5,76 @@
 //! process, such as the renewal of leases, never waits for one of these threads.
 
 use std::{
-    cell::OnceCell,
+    cell::{Cell, RefCell},
     fmt, io,
-    num::NonZero,
     sync::{Arc, OnceLock},
     thread,
     time::Duration,
 };
 
+use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::{
     runtime::{Builder, Handle},
     sync::{Notify, oneshot},
     task::AbortHandle,
 };
 
-use super::Boxed;
+use super::{Boxed, coarse_timer::Deadlines};
+use crate::{host, sync::Mutex};
 
 /// The most I/O threads of a process.
 const THREADS_MAX: usize = 64;
+
+/// The most threads that `IoThreads::enter` chooses from. Each has a connection to each server, and
+/// the kernel's queue of FUSE requests cannot keep more of them busy.
+const ENTERED_MAX: usize = 8;
 
 /// See `tick`. It is shorter than the time after which a read asks a second replica.
 const TICK: Duration = Duration::from_millis(4);
 
 thread_local! {
-    /// Set on an I/O thread.
-    static THIS: OnceCell<This> = const { OnceCell::new() };
+    /// Set on an I/O thread, and on a thread that has entered one.
+    static THIS: RefCell<Option<Arc<This>>> = const { RefCell::new(None) };
+    /// The number in `THIS`. It is cheaper to read, because it has no destructor.
+    static NUMBER: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-struct This {
+#[derive(Debug)]
+pub(super) struct This {
     number: usize,
     shared_runtime: Handle,
-    has_work: Arc<Notify>,
+    has_work: Notify,
+    pub(super) deadlines: Mutex<Deadlines>,
+}
+
+/// Looks at the I/O thread for which this thread works.
+#[inline]
+pub(super) fn with_this<T>(look: impl FnOnce(&This) -> T) -> Option<T> {
+    NUMBER.get()?;
+    let found = THIS.try_with(|this| this.borrow().as_deref().map(look));
+    found.ok()?
+}
+
+/// Returns for which I/O thread this thread has worked so far.
+fn work_for(this: Option<Arc<This>>) -> Option<Arc<This>> {
+    NUMBER.set(this.as_ref().map(|it| it.number));
+    THIS.replace(this)
+}
+
+/// Whether this is an I/O thread, or has entered one.
+#[inline]
+pub fn is_io_thread() -> bool {
+    NUMBER.get().is_some()
 }
 
 /// The shared runtime, if this is an I/O thread.
 pub(super) fn shared_runtime() -> Option<Handle> {
-    THIS.with(|this| Some(this.get()?.shared_runtime.clone()))
+    with_this(|this| this.shared_runtime.clone())
 }
 
 /// Notes that this thread has started a task.
 pub(super) fn note_work() {
-    THIS.with(|this| this.get().map(|this| this.has_work.notify_one()));
+    with_this(|this| this.has_work.notify_one());
 }
 
 /// Keeps a short timer running while the thread has work. Otherwise the time limit of each request
@@ -64,40 +93,57 @@ pub struct IoThreads(Arc<[IoThread]>);
 
 #[derive(Debug)]
 struct IoThread {
+    this: Arc<This>,
     runtime: Handle,
     /// Each task has a clone.
     tasks: Arc<()>,
     _ends_thread: oneshot::Sender<()>,
 }
 
+/// Keeps this thread on these processors.
+fn bind(processors: &[usize]) {
+    let mut set = CpuSet::new();
+    processors.iter().for_each(|it| set.set(*it));
+    if let Err(error) = sched_setaffinity(None, &set) {
+        tracing::debug!(%error, "a thread is not bound to the NUMA node of a network card");
+    }
+}
+
 impl IoThread {
-    fn start(number: usize) -> io::Result<Self> {
+    fn start(number: usize, processors: Option<Vec<usize>>) -> io::Result<Self> {
         let (ends_thread, ended) = oneshot::channel();
         let (started, runtime) = std::sync::mpsc::channel();
-        let (shared_runtime, has_work) = (Handle::current(), Arc::new(Notify::new()));
-        // A runtime cannot be dropped by a task, so it is made on its thread.
-        let run = move || match Builder::new_current_thread().enable_all().build() {
-            Ok(own) => {
-                let this = This {
-                    number,
-                    shared_runtime,
-                    has_work: has_work.clone(),
-                };
-                THIS.with(|cell| drop(cell.set(this)));
-                drop(started.send(Ok(own.handle().clone())));
-                own.block_on(async {
-                    tokio::select! {
-                        biased;
-                        _ = ended => {}
-                        () = tick(&has_work) => {}
-                    }
-                });
+        let this = Arc::new(This {
+            number,
+            shared_runtime: Handle::current(),
+            has_work: Notify::new(),
+            deadlines: Mutex::new(Deadlines::NONE),
+        });
+        let own = this.clone();
+        let run = move || {
+            // First, so that the memory of the runtime is on that node too.
+            if let Some(processors) = processors {
+                bind(&processors);
             }
-            Err(error) => drop(started.send(Err(error))),
+            // A runtime cannot be dropped by a task, so it is made on its thread.
+            let runtime = match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime,
+                Err(error) => return drop(started.send(Err(error))),
+            };
+            work_for(Some(own.clone()));
+            drop(started.send(Ok(runtime.handle().clone())));
+            runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    _ = ended => {}
+                    () = tick(&own.has_work) => {}
+                }
+            });
         };
         let name = format!("io-{number}");
         thread::Builder::new().name(name).spawn(run)?;
         Ok(Self {
+            this,
             runtime: runtime.recv().map_err(io::Error::other)??,
             tasks: Arc::default(),
             _ends_thread: ends_thread,
@@ -107,20 +153,53 @@ impl IoThread {
 
 impl IoThreads {
     /// Starts `count` threads, and 64 at most. 0 means one for each processor, up to
-    /// `automatic_max`. Must be called on the shared runtime.
+    /// `automatic_max`. The threads take turns among the NUMA nodes of the network cards
+    /// (protocol BA10). Must be called on the shared runtime.
     pub fn new(count: u32, automatic_max: usize) -> Self {
-        let processors = thread::available_parallelism().map_or(1, NonZero::get);
+        let nodes = host::processors_near_cards();
+        let near = nodes.iter().map(Vec::len).reduce(|sum, it| sum + it);
         let count = match count {
-            0 => processors.min(automatic_max),
+            0 => host::processors()
+                .min(near.unwrap_or(usize::MAX))
+                .min(automatic_max),
             count => count as usize,
         };
+        let mut nodes = nodes.into_iter().cycle();
         let start = |number| {
-            let started = IoThread::start(number);
+            let started = IoThread::start(number, nodes.next());
             started
                 .inspect_err(|error| tracing::warn!(%error, "cannot start all threads for reads"))
                 .ok()
         };
         Self((0..count.min(THREADS_MAX)).map_while(start).collect())
+    }
+
+    /// How many there are.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Runs `work` here as if this were the I/O thread for `key`: it gets the values of that thread
+    /// (`PerThread`), and the tasks that it starts here continue there. Without any I/O thread, it
+    /// just runs.
+    pub fn enter<T>(&self, key: u64, work: impl FnOnce() -> T) -> T {
+        struct Leaves(Option<Arc<This>>);
+
+        impl Drop for Leaves {
+            fn drop(&mut self) {
+                work_for(self.0.take());
+            }
+        }
+
+        // From the end, because `run` fills the threads from the start.
+        let index = key % self.0.len().clamp(1, ENTERED_MAX) as u64;
+        let index = usize::try_from(index).unwrap_or(0);
+        let Some(thread) = self.0.iter().nth_back(index) else {
+            return work();
+        };
+        let _leaves = Leaves(work_for(Some(thread.this.clone())));
+        let _context = thread.runtime.enter();
+        work()
     }
 
     /// Runs a future on the thread that has the fewest, or on the shared runtime if no thread could
@@ -163,9 +242,9 @@ impl<T> fmt::Debug for PerThread<T> {
 impl<T> PerThread<T> {
     /// The value of this thread, which `make` makes at the first call. `None` if this is no I/O
     /// thread.
+    #[inline]
     pub fn get(&self, make: impl FnOnce() -> T) -> Option<&T> {
-        let number = THIS.with(|this| Some(this.get()?.number))?;
-        Some(self.0[number].get_or_init(make))
+        Some(self.0[NUMBER.get()?].get_or_init(make))
     }
 
     /// The values of all threads.
@@ -217,5 +296,21 @@ mod tests {
         let _task = start();
         assert_eq!(reports.recv().await.unwrap().0[0], "io-1");
         assert!(values.get(name).is_none() && values.all().count() == 2);
+    }
+
+    #[tokio::test]
+    async fn a_thread_that_enters_another_one_gets_its_values_and_gives_it_its_tasks() {
+        let (env, threads, values) = (Env::real(), IoThreads::new(2, 1), PerThread::default());
+        for (key, first_key, thread) in [(0, 0, "io-1"), (1, 1, "io-0"), (2, 0, "io-1")] {
+            let (value, here, shared) = threads.enter(key, || {
+                let here = env.spawn_here("here", async { name() });
+                let shared = env.spawn("shared", async { name() });
+                (values.get(|| key).copied(), here, shared)
+            });
+            assert!(!is_io_thread());
+            assert_eq!(value, Some(first_key));
+            assert_eq!(here.join().await.unwrap(), thread);
+            assert_eq!(shared.join().await.unwrap(), name());
+        }
     }
 }

@@ -1,10 +1,10 @@
 //! Lets a thread of the runtime look for work for a moment instead of sleeping (protocol BA6).
 //! Waking a thread takes about as long as a read of an NVMe disk.
 
-use std::{num::NonZero, sync::Arc, thread, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use super::{Env, Instant, PerThread, WallClock};
-use crate::sync::Mutex;
+use crate::{host, sync::Mutex};
 
 /// With fewer processors, a thread that polls takes one away from those that have work.
 const PROCESSORS_MIN: usize = 16;
@@ -34,8 +34,7 @@ impl Polling {
     /// Polls for so many microseconds. A negative number means 50 on hosts with 16 or more
     /// processors, and 0 on others.
     pub fn new(env: &Env, micros: i32) -> Self {
-        let processors = thread::available_parallelism().map_or(1, NonZero::get);
-        let automatic = if processors >= PROCESSORS_MIN {
+        let automatic = if host::processors() >= PROCESSORS_MIN {
             AUTOMATIC
         } else {
             Duration::ZERO

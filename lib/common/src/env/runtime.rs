@@ -4,7 +4,7 @@ use std::{io, num::NonZero, thread};
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::sync::Mutex;
+use crate::{host, sync::Mutex};
 
 /// With this variable, users choose the number of worker threads.
 pub const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
@@ -19,8 +19,7 @@ pub fn start_runtime(workers_max: usize) -> io::Result<Runtime> {
     let chosen = std::env::var(THREADS_VARIABLE)
         .ok()
         .and_then(|it| it.parse().ok());
-    let processors = thread::available_parallelism().map_or(1, NonZero::get);
-    let workers = chosen.map_or(processors.min(workers_max), NonZero::get);
+    let workers = chosen.map_or(host::processors().min(workers_max), NonZero::get);
     // Otherwise tokio would panic, or let blocking work wait for a thread that never comes.
     try_threads(workers + BLOCKING_MIN)?;
     Builder::new_multi_thread()

@@ -202,8 +202,8 @@ impl Context {
         (1..=count).map(|number| self.port(number)).collect()
     }
 
-    /// The position of a partition key in the table of a port. Its bit for full membership is
-    /// ignored.
+    /// The position of a partition key in the table of a port. Full membership is preferred,
+    /// whatever the highest bit of `key` says.
     pub fn partition_index(&self, port: u8, key: u16) -> Option<u16> {
         let entry = |index: u16| {
             let mut found = 0;
@@ -213,8 +213,7 @@ impl Context {
             };
             (result == 0).then_some((index, u16::from_be(found)))
         };
-        let mut table = (0..=u16::MAX).map_while(entry);
-        table.find(|it| it.1 << 1 == key << 1).map(|it| it.0)
+        best_partition((0..=u16::MAX).map_while(entry), key)
     }
 
     /// Takes the asynchronous events that have arrived. Returns whether the device has failed or
@@ -264,6 +263,12 @@ impl Drop for Context {
             tracing::warn!(device = self.name, result, "cannot close an RDMA device");
         }
     }
+}
+
+/// Two limited members of a partition cannot reach each other. Full ones have the highest bit.
+fn best_partition(table: impl Iterator<Item = (u16, u16)>, key: u16) -> Option<u16> {
+    let members = table.filter(|it| it.1 << 1 == key << 1);
+    members.min_by_key(|it| !it.1).map(|it| it.0)
 }
 
 /// Why the library could not open a device. It tries a second path after the first one, so the
@@ -348,6 +353,13 @@ mod tests {
             Err(Error::DriverMissing { devices }) => assert_eq!(devices, known.join(", ")),
             Err(error) => assert!(matches!(error, Error::LibraryMissing { .. }), "{error}"),
         }
+    }
+
+    #[test]
+    fn full_membership_in_a_partition_is_preferred() {
+        let best = |key| best_partition((0..).zip([0xffff, 0x0001, 0x8001, 0x0002]), key);
+        let found = [0x0001, 0x8001, 0x8002, 0x0003].map(best);
+        assert_eq!(found, [Some(2), Some(2), Some(3), None]);
     }
 
     #[test]

@@ -195,13 +195,14 @@ pub(crate) struct PortAttributes {
     _subnet_manager_lid: u16,
     _before_link_layer: [u8; 8],
     pub(crate) link_layer: u8,
-    _flags: u8,
+    pub(crate) flags: u8,
     _capabilities_2: u16,
 }
 
 // SAFETY: the structure has only integers.
 unsafe impl Zeroed for PortAttributes {}
 
+pub(crate) const PORT_NEEDS_GLOBAL_HEADER: u8 = 1;
 pub(crate) const LINK_LAYER_INFINIBAND: u8 = 1;
 pub(crate) const LINK_LAYER_ETHERNET: u8 = 2;
 
@@ -411,7 +412,6 @@ pub(crate) struct ReceiveRequest {
 unsafe impl Zeroed for ReceiveRequest {}
 
 library::declare_functions! {
-    fork_init: c"ibv_fork_init" c"IBVERBS_1.1" () -> c_int;
     get_device_list: c"ibv_get_device_list" c"IBVERBS_1.1" (*mut c_int) -> *mut *mut Device;
     free_device_list: c"ibv_free_device_list" c"IBVERBS_1.1" (*mut *mut Device) -> ();
     get_device_name: c"ibv_get_device_name" c"IBVERBS_1.1" (*mut Device) -> *const c_char;

@@ -32,6 +32,8 @@ pub struct Port {
     pub link_layer: LinkLayer,
     /// The address in an InfiniBand network. It is 0 on Ethernet.
     pub lid: u16,
+    /// Whether each packet must carry GIDs, as on Ethernet and on some virtual InfiniBand ports.
+    pub needs_global_header: bool,
     /// The length of the longest message.
     pub message_bytes_max: u32,
     /// The entries of the GID table that are in use.
@@ -230,6 +232,8 @@ impl Sysfs {
             active_mtu: mtu.and_then(Mtu::of_code).unwrap_or(Mtu::Bytes256),
             link_layer,
             lid: attributes.lid,
+            needs_global_header: link_layer == LinkLayer::Ethernet
+                || attributes.flags & ffi::PORT_NEEDS_GLOBAL_HEADER != 0,
             message_bytes_max: attributes.message_bytes_max,
             gids: self.gids(device, number, link_layer, gids),
         }

@@ -90,6 +90,8 @@ pub struct Connection {
     pub service_level: u8,
     /// See `Context::partition_index`.
     pub partition_index: u16,
+    /// Whether packets carry the GIDs of both sides. Without them, the LID finds the peer.
+    pub has_global_header: bool,
 }
 
 impl Connection {
@@ -110,6 +112,7 @@ impl Connection {
             traffic_class: 0,
             service_level: 0,
             partition_index: 0,
+            has_global_header: true,
         }
     }
 
@@ -247,8 +250,7 @@ impl QueuePair {
             service_level: connection.service_level,
             source_path_bits: 0,
             static_rate: 0,
-            // Ethernet has no LIDs, and needs the GID to find the peer.
-            is_global: (peer.lid == 0).into(),
+            is_global: connection.has_global_header.into(),
             port: self.options.port,
         };
         self.modify(

@@ -9,7 +9,7 @@ use crate::{
 
 /// The maximum number of requests that one call passes to the driver. Longer slices need several
 /// calls. The requests of a call are prepared on the stack.
-const BATCH: usize = 16;
+const BATCH: usize = 32;
 
 /// A request for the send queue of a queue pair.
 #[derive(Clone, Copy, Debug)]
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn all_requests_are_posted_in_order() {
-        for count in [0, 1, 2, 15, 16, 17, 40] {
+        for count in [0, 1, 2, 31, 32, 33, 70] {
             let (result, queue) = post(count, 100);
             assert!(result.is_ok());
             assert!(queue.ids.into_iter().eq(0..count));
@@ -324,7 +324,7 @@ mod tests {
             segments: &[],
         };
         let prepare = |request: &ReceiveRequest<'_>, _: &mut ffi::Segment| request.prepare();
-        let result = post_in_batches(&[request; 20], prepare, |_, _| -libc::EIO);
+        let result = post_in_batches(&[request; 40], prepare, |_, _| -libc::EIO);
         let error = result.unwrap_err();
         assert_eq!(error.posted, BATCH);
         assert_eq!(error.source.raw_os_error(), Some(libc::EIO));

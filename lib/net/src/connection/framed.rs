@@ -54,6 +54,7 @@ mod handshakes;
 mod link;
 mod liveness;
 mod offer;
+mod push;
 mod reader;
 mod server;
 mod writer;

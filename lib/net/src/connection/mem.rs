@@ -22,6 +22,7 @@ use common::{
     sync::Mutex,
     trace::TraceId,
 };
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use types::{
     access::PublicKey,
@@ -39,6 +40,7 @@ use crate::{
     },
     frame::FrameError,
     protection::{Identified, Protection},
+    soon::Soon,
     transport::PushPermit,
 };
 
@@ -341,9 +343,8 @@ impl Drop for SlotGuard {
     }
 }
 
-#[async_trait]
-impl Connection for MemConnection {
-    async fn call(&self, request: Outgoing) -> RawReply {
+impl MemConnection {
+    async fn run_call(&self, request: Outgoing) -> RawReply {
         let (deadline, is_watched) = (request.deadline, request.is_watched());
         let lengths = request.bulk.destinations.iter().map(|buf| buf.len());
         let program = Vec::from_iter(request.program.into_iter().map(|program| program.buf));
@@ -387,6 +388,13 @@ impl Connection for MemConnection {
             result: result.map(Bytes::from),
             destinations: guard.empty(),
         }
+    }
+}
+
+#[async_trait]
+impl Connection for MemConnection {
+    fn call(&self, request: Outgoing) -> BoxFuture<'_, RawReply> {
+        Box::pin(self.run_call(request))
     }
 
     async fn route(&self, program: &OfProgram) -> Option<Route> {
@@ -542,7 +550,7 @@ impl MemConnection {
             }),
             in_parts: message.in_parts,
             reply_to: Box::new(MemReply {
-                sender,
+                sender: Some(sender),
                 config: self.config.clone(),
                 _permits: permits,
             }),
@@ -652,24 +660,39 @@ struct MemBulk {
 
 #[async_trait]
 impl BulkAccess for MemBulk {
-    fn source_length(&self, index: usize) -> Option<usize> {
-        self.sources.get(index).map(|source| source.len())
+    fn source(&self, index: usize) -> Option<&SharedBuf> {
+        self.sources.get(index)
     }
 
     fn destination_length(&self, index: usize) -> Option<usize> {
         self.lengths.get(index).copied()
     }
 
-    async fn pull(&self, index: usize) -> Result<SharedBuf, Status> {
-        Ok(self.sources[index].clone())
-    }
-
-    async fn permit_push(&self, _bytes: usize) -> Result<PushPermit, Status> {
+    fn permit_push(&self, _bytes: usize) -> Soon<'_, Result<PushPermit, Status>> {
         // A push copies into the caller's memory at once, so nothing is under way.
-        Ok(PushPermit::new(()))
+        Soon::now(Ok(PushPermit::default()))
     }
 
-    async fn push(&self, pushes: Vec<Push>, _push_permit: PushPermit) -> Result<(), Status> {
+    fn push(&self, pushes: Vec<Push>, _push_permit: PushPermit) -> Soon<'_, Result<(), Status>> {
+        Soon::now(self.copy(pushes))
+    }
+
+    async fn send_results(&self, body: Vec<u8>, destinations: &[usize]) -> Result<(), Status> {
+        let mut slot = self.slot.lock();
+        let held = slot.as_mut().ok_or_else(gave_up)?;
+        let given = destinations
+            .iter()
+            .map(|&index| Ok((index, held[index].take().ok_or_else(gave_up)?)));
+        let results = RawResults {
+            body: body.into(),
+            destinations: given.collect::<Result<_, Status>>()?,
+        };
+        self.results.send(results).map_err(|_| gave_up())
+    }
+}
+
+impl MemBulk {
+    fn copy(&self, pushes: Vec<Push>) -> Result<(), Status> {
         let mut slot = self.slot.lock();
         let destinations = slot.as_mut().ok_or_else(gave_up)?;
         for Push {
@@ -688,19 +711,6 @@ impl BulkAccess for MemBulk {
         }
         Ok(())
     }
-
-    async fn send_results(&self, body: Vec<u8>, destinations: &[usize]) -> Result<(), Status> {
-        let mut slot = self.slot.lock();
-        let held = slot.as_mut().ok_or_else(gave_up)?;
-        let given = destinations
-            .iter()
-            .map(|&index| Ok((index, held[index].take().ok_or_else(gave_up)?)));
-        let results = RawResults {
-            body: body.into(),
-            destinations: given.collect::<Result<_, Status>>()?,
-        };
-        self.results.send(results).map_err(|_| gave_up())
-    }
 }
 
 fn gave_up() -> Status {
@@ -708,20 +718,24 @@ fn gave_up() -> Status {
 }
 
 struct MemReply {
-    sender: oneshot::Sender<Result<Vec<u8>, Status>>,
+    /// `None` after the reply.
+    sender: Option<oneshot::Sender<Result<Vec<u8>, Status>>>,
     config: Arc<NetConfig>,
     /// Given back when the reply is sent. A server that stops waits for all permits, and so loses
     /// no reply.
     _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 
-#[async_trait]
 impl ReplyTo for MemReply {
-    async fn reply(self: Box<Self>, result: Result<Vec<u8>, Status>) {
-        if self.sender.send(check_reply(&self.config, result)).is_err() {
+    fn reply(&mut self, result: Result<Vec<u8>, Status>) -> Soon<'_, ()> {
+        let (sender, result) = (self.sender.take(), check_reply(&self.config, result));
+        if sender.is_some_and(|sender| sender.send(result).is_err()) {
             tracing::trace!("the caller no longer waits");
         }
+        Soon::now(())
     }
 
-    async fn end(self: Box<Self>) {}
+    fn end(&mut self) -> Soon<'_, ()> {
+        Soon::now(())
+    }
 }

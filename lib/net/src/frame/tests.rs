@@ -88,6 +88,8 @@ fn a_hello_and_a_table_entry_have_the_bytes_of_docs_format_wire() {
             reads: 16,
             messages: 28,
             choice: 2,
+            rotation: 3,
+            needs_global_header: true,
             class: RdmaClass {
                 traffic_class: 106,
                 service_level: 3,
@@ -100,7 +102,7 @@ fn a_hello_and_a_table_entry_have_the_bytes_of_docs_format_wire() {
     expected[5] = 1;
     expected.extend([7; 16]);
     expected.extend([
-        4, 3, 2, 1, 5, 0, 0, 0, 7, 6, 5, 2, 16, 28, 1, 0x80, 106, 3, 2, 0,
+        4, 3, 2, 1, 5, 0, 0, 0, 7, 6, 5, 2, 16, 28, 1, 0x80, 106, 3, 2, 7,
     ]);
     assert_eq!(hello.encode(), expected);
     assert_eq!(Hello::decode(&expected), Ok(hello));

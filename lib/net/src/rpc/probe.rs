@@ -75,8 +75,8 @@ pub(super) async fn fill(pool: BufPool, incoming: Arc<Incoming>) -> Result<(), S
 }
 
 /// Answers `Take`.
-pub(super) async fn take(incoming: Arc<Incoming>) -> Result<(), Status> {
-    incoming.pull(BulkIndex(0)).await.map(drop)
+pub(super) fn take(incoming: &Incoming) -> std::future::Ready<Result<(), Status>> {
+    std::future::ready(incoming.pull(BulkIndex(0)).map(drop))
 }
 
 /// Answers `Echo` and `CheckPath`.

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use common::buf::BufPool;
+use common::{buf::BufPool, env::pin_with};
 use futures::future::{BoxFuture, FutureExt};
 use types::{
     access::Roles,
@@ -65,7 +65,7 @@ impl Router {
 static PROBE: LazyLock<Router<BufPool>> = LazyLock::new(|| {
     Router::with_state(&BufPool::new(PROBE_POOL_BYTES))
         .on::<Fill, _>(|pool, (), incoming| probe::fill(pool, incoming))
-        .on::<Take, _>(|_, (), incoming| probe::take(incoming))
+        .on::<Take, _>(|_, (), incoming| probe::take(&incoming))
         .on::<probe::Echo, _>(|_, bytes, _| probe::echo(bytes))
         .on::<probe::CheckPath, _>(|_, bytes, _| probe::echo(bytes))
         .on::<probe::HasEvicted, _>(async |_, clients, incoming| Ok(incoming.has_evicted(&clients)))
@@ -95,8 +95,7 @@ impl<S: Clone + Send + Sync + 'static> Router<S> {
         Fut: Future<Output = Result<M::Response, Status>> + Send + 'static,
     {
         self.on_encoded::<M, _>(move |state, request, incoming| {
-            let answer = handler(state, request, incoming);
-            async move { Ok(encode_reply(&answer.await?, None)) }
+            handler(state, request, incoming).map(|answer| Ok(encode_reply(&answer?, None)))
         })
     }
 
@@ -117,7 +116,8 @@ impl<S: Clone + Send + Sync + 'static> Router<S> {
         let state = self.state.clone();
         let run = move |incoming: Arc<Incoming>| {
             let request = incoming.decode::<M>()?;
-            Ok(handler(state.clone(), request, incoming).boxed())
+            let state = state.clone();
+            Ok(pin_with(|| handler(state, request, incoming)) as Answer)
         };
         let route = Route {
             name: M::NAME,

@@ -9,7 +9,7 @@
 use std::{fmt, panic::AssertUnwindSafe, pin::pin, sync::Arc};
 
 use async_trait::async_trait;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use common::{
     buf::{ForeignBuf, SharedBuf},
     env::{Env, Instant, Mistake},
@@ -171,7 +171,7 @@ impl Incoming {
 
     /// Bytes of a source; `None` when the request has no such source.
     pub fn source_length(&self, source: BulkIndex) -> Option<usize> {
-        self.bulk.source_length(usize::from(source.0))
+        Some(self.bulk.source(usize::from(source.0))?.len())
     }
 
     /// Bytes of a destination; `None` when the request has no such destination.
@@ -179,17 +179,16 @@ impl Incoming {
         self.bulk.destination_length(usize::from(destination.0))
     }
 
-    /// Gets the payload of a source. On tcp it has arrived with the request and is not copied.
+    /// The payload of a source. It has arrived with the request and is not copied.
     ///
     /// # Errors
-    /// InvalidArgument when there is no such source; Unreachable when the connection broke.
-    pub async fn pull(&self, source: BulkIndex) -> Result<SharedBuf, Status> {
-        if self.source_length(source).is_none() {
+    /// InvalidArgument when there is no such source.
+    pub fn pull(&self, source: BulkIndex) -> Result<SharedBuf, Status> {
+        let Some(data) = self.bulk.source(usize::from(source.0)) else {
             return Err(invalid(format!("the request has no source {}", source.0)));
-        }
-        let data = self.bulk.pull(usize::from(source.0)).await?;
+        };
         metrics::pulled(data.len());
-        Ok(data)
+        Ok(data.clone())
     }
 
     /// Waits for permission to send this many bytes to the caller. A handler that gets the
@@ -243,6 +242,11 @@ impl Incoming {
         }
         metrics::pushed(pushes.iter().map(|push| push.data.len()).sum());
         self.bulk.push(pushes, push_permit).await
+    }
+
+    /// False if `lend` returns `None` for all destinations.
+    pub fn may_lend(&self) -> bool {
+        self.bulk.may_lend()
     }
 
     /// A part of a destination into which a device of this host can write directly, without a copy.
@@ -356,7 +360,9 @@ pub(crate) fn dispatch(
             .map(Protection::fence);
         // Nothing waits for the task itself. A server that stops waits for the permits in
         // `admission`.
-        drop(env.spawn_here("request", run(env.clone(), handler.clone(), arrived, fence)));
+        env.spawn_detached_with("request", || {
+            run(env.clone(), handler.clone(), arrived, fence)
+        });
     })
 }
 
@@ -391,7 +397,7 @@ async fn answer(
     let started = env.now();
     trace::add_step("admission", arrived.arrived, arrived.admitted);
     trace::add_step("receive", arrived.admitted, started);
-    let reply_to = arrived.reply_to;
+    let mut reply_to = arrived.reply_to;
     let deadline = arrived.deadline;
     let result = if started >= deadline {
         let message = format!("{name} arrived after its deadline");
@@ -399,7 +405,7 @@ async fn answer(
     } else {
         let allowed = known.and_then(|service| handler.callers(service, arrived.method));
         let checked = check_caller(arrived.identified.as_deref(), allowed, name);
-        let prepared = checked.and_then(|()| prepare(known, &arrived.body, arrived.method_version));
+        let prepared = checked.and_then(|()| prepare(known, arrived.body, arrived.method_version));
         let prepared = prepared.and_then(|(service, caller, body)| {
             Ok((service, limit(arrived.identified.as_deref(), caller)?, body))
         });
@@ -490,7 +496,7 @@ fn limit(client: Option<&Identified>, caller: Caller) -> Result<Caller, Status> 
 /// Checks and decodes what every request has, whatever its method.
 fn prepare(
     service: Option<Service>,
-    body: &Bytes,
+    mut body: Bytes,
     method_version: u16,
 ) -> Result<(Service, Caller, Bytes), Status> {
     let Some(service) = service else {
@@ -503,7 +509,7 @@ fn prepare(
         );
         return Err(Status::new(StatusCode::Unsupported, message));
     }
-    let (caller, rest) = postcard::take_from_bytes::<Caller>(body).map_err(|error| {
+    let (caller, rest) = postcard::take_from_bytes::<Caller>(&body).map_err(|error| {
         Status::new(
             StatusCode::Malformed,
             format!("caller of a request: {error}"),
@@ -511,7 +517,9 @@ fn prepare(
     })?;
     let supported = caller.fields.extensions.check("request");
     supported.map_err(|error| Status::from(error).refused())?;
-    Ok((service, caller, body.slice(body.len() - rest.len()..)))
+    let taken = body.len() - rest.len();
+    body.advance(taken);
+    Ok((service, caller, body))
 }
 
 /// Turns a panic into a status. The outcome is unknown, because the request may have taken effect.

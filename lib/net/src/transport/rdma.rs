@@ -9,7 +9,9 @@
 //!
 //! | file | what |
 //! | --- | --- |
+//! | `card` | one open card, and the memory that is registered with it |
 //! | `cards` | the cards of this host, and which address a connection uses |
+//! | `selection` | which cards an operator has selected |
 //! | `attempts` | when a client tries RDMA again after it has failed |
 //! | `setup` | making and connecting queue pairs |
 //! | `queues` | the requests of a queue pair, and the memory that they use |
@@ -29,9 +31,11 @@
 //! when it sends something.
 
 mod attempts;
+mod card;
 mod cards;
 mod queues;
 mod seal;
+mod selection;
 mod setup;
 mod socket;
 #[cfg(test)]
@@ -41,6 +45,7 @@ use std::sync::Arc;
 
 pub use self::cards::{CardAddress, Rdma};
 pub(crate) use self::{
+    card::Side,
     cards::{Candidate, Path},
     seal::Seal,
     setup::Prepared,

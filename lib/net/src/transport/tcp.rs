@@ -5,16 +5,17 @@
 //! whose machine is gone.
 
 use std::{
-    io::{self, IoSlice},
+    io::{self, IoSlice, IoSliceMut},
     ops::Range,
     os::fd::AsFd as _,
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use async_trait::async_trait;
 use common::buf::ProgramBuf;
 use tokio::{
-    io::{AsyncReadExt, Interest},
+    io::Interest,
     net::{
         TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
@@ -30,30 +31,46 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection breaks after this many probes without an answer.
 const KEEPALIVE_COUNT: u32 = 5;
 
-#[async_trait]
 impl ReadHalf for OwnedReadHalf {
-    async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        AsyncReadExt::read(self, into).await
+    fn poll_read(&mut self, context: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_read_vectored(context, &mut [IoSliceMut::new(into)])
+    }
+
+    fn poll_read_vectored(
+        &mut self,
+        context: &mut Context<'_>,
+        into: &mut [IoSliceMut<'_>],
+    ) -> Poll<io::Result<usize>> {
+        poll_read(self.as_ref(), context, into)
     }
 
     fn can_land(&self) -> bool {
         true
     }
 
-    async fn land(&mut self, into: &ProgramBuf, part: &mut Range<usize>) -> io::Result<()> {
-        land(self.as_ref(), into, part).await
+    fn poll_land(
+        &mut self,
+        context: &mut Context<'_>,
+        into: &ProgramBuf,
+        part: &mut Range<usize>,
+    ) -> Poll<io::Result<()>> {
+        poll_land(self.as_ref(), context, into, part)
     }
 }
 
 /// Reads from a socket that others write to. A short read has emptied the socket, so the next one
 /// waits for the reactor instead of making a system call that fails.
-pub(super) async fn read(socket: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
+pub(super) fn poll_read(
+    socket: &TcpStream,
+    context: &mut Context<'_>,
+    into: &mut [IoSliceMut<'_>],
+) -> Poll<io::Result<usize>> {
     loop {
-        socket.readable().await?;
+        ready!(socket.poll_read_ready(context))?;
         let mut short = None;
         let result = socket.try_io(Interest::READABLE, || {
-            let count = rustix::io::read(socket, &mut *into)?;
-            if count == 0 || count == into.len() {
+            let count = rustix::io::readv(socket, into)?;
+            if count == 0 || count == into.iter().map(|it| it.len()).sum::<usize>() {
                 return Ok(count);
             }
             short = Some(count);
@@ -61,25 +78,29 @@ pub(super) async fn read(socket: &TcpStream, into: &mut [u8]) -> io::Result<usiz
         });
         match short.map_or(result, Ok) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            result => return result,
+            result => return Poll::Ready(result),
         }
     }
 }
 
-/// Lets the kernel put bytes of a socket into the memory of a program. See `ReadHalf::land`.
-pub(super) async fn land(
+/// Lets the kernel put bytes of a socket into the memory of a program. See `ReadHalf::poll_land`.
+pub(super) fn poll_land(
     socket: &TcpStream,
+    context: &mut Context<'_>,
     into: &ProgramBuf,
     part: &mut Range<usize>,
-) -> io::Result<()> {
+) -> Poll<io::Result<()>> {
     while part.start < part.end {
+        ready!(socket.poll_read_ready(context))?;
         let receive = || into.receive(socket.as_fd(), part.clone());
-        match socket.async_io(Interest::READABLE, receive).await? {
-            Some(0) | None => break,
-            Some(count) => part.start += count,
+        match socket.try_io(Interest::READABLE, receive) {
+            Ok(Some(0) | None) => break,
+            Ok(Some(count)) => part.start += count,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Poll::Ready(Err(error)),
         }
     }
-    Ok(())
+    Poll::Ready(Ok(()))
 }
 
 #[async_trait]

@@ -4,10 +4,14 @@
 //! Until then, only whole records of TLS are read from the stream, so that no plain byte is taken
 //! for a part of one.
 
+mod records;
+
 use std::{
-    io::{self, BufRead as _, IoSlice, Read as _, Write as _},
+    future::poll_fn,
+    io::{self, BufRead as _, IoSlice, IoSliceMut, Read as _, Write as _},
     ops::Range,
     sync::Arc,
+    task::{Context, Poll, ready},
 };
 
 use async_trait::async_trait;
@@ -15,19 +19,19 @@ use common::{buf::ProgramBuf, sync::Mutex};
 use rustls::{AlertDescription, Connection, Error, Reader};
 use tokio::net::TcpStream;
 
+use self::records::{HEADER_BYTES, Parts, body_bytes};
 use super::{ReadHalf, WriteHalf, tcp};
 
-/// The header of a record: type, version, and the length of what follows (RFC 8446, section 5.1).
-const HEADER_BYTES: usize = 5;
 /// The most bytes of a record after its header.
 const RECORD_BYTES_MAX: usize = (16 << 10) + 256;
 /// The most bytes that a peer sends in a handshake. It needs about 500, and the library would keep
 /// 64 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 4 << 10;
-/// The most bytes that are read at once when everything is encrypted.
-const AHEAD: usize = 64 << 10;
+/// The most bytes that are read at once when everything is encrypted. A connection begins with one
+/// record, and doubles that whenever a read has filled it.
+const AHEAD_MAX: usize = 256 << 10;
 /// The most bytes that are encrypted before they are sent.
-const UNSENT_BYTES_MAX: usize = 64 << 10;
+const UNSENT_BYTES_MAX: usize = 256 << 10;
 
 /// The peer refuses this process.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +68,8 @@ struct State {
 impl TlsSocket {
     /// Does the handshake. The client does not know yet whether the server accepts its key: the
     /// server says so in its next message.
-    pub(crate) async fn open(stream: TcpStream, session: Connection) -> io::Result<Arc<Self>> {
+    pub(crate) async fn open(stream: TcpStream, mut session: Connection) -> io::Result<Arc<Self>> {
+        session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         let socket = Arc::new(Self {
             stream,
             state: Mutex::new(State {
@@ -85,7 +90,7 @@ impl TlsSocket {
                 let what = "the handshake of TLS is too long";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, what));
             }
-            match reading.receive().await? {
+            match poll_fn(|context| reading.poll_receive(context)).await? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 count => received += count,
             }
@@ -181,6 +186,9 @@ struct TlsReading {
     staged: Vec<u8>,
     start: usize,
     end: usize,
+    parts: Parts,
+    /// How many bytes the next read takes at most when everything is encrypted.
+    ahead: usize,
 }
 
 impl TlsReading {
@@ -190,28 +198,35 @@ impl TlsReading {
             staged: Vec::new(),
             start: 0,
             end: 0,
+            parts: Parts::default(),
+            ahead: HEADER_BYTES + RECORD_BYTES_MAX,
         }
     }
 
     /// Receives bytes of the stream and decrypts what is complete. Returns 0 at the end of the
     /// stream.
-    async fn receive(&mut self) -> io::Result<usize> {
-        if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+    fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.start > 0 {
+            self.staged.copy_within(self.start..self.end, 0);
+            (self.start, self.end) = (0, self.end - self.start);
         }
         let reads_ahead = self.socket.state.lock().reads_ahead;
         let wanted = if reads_ahead {
-            AHEAD
+            self.ahead
         } else {
             self.rest_of_record()?
         };
         self.staged.resize(self.end + wanted, 0);
-        let count = tcp::read(&self.socket.stream, &mut self.staged[self.end..]).await?;
+        let space = &mut [IoSliceMut::new(&mut self.staged[self.end..])];
+        let count = ready!(tcp::poll_read(&self.socket.stream, context, space))?;
         self.end += count;
+        if count == self.ahead {
+            self.ahead = (2 * count).min(AHEAD_MAX);
+        }
         if reads_ahead || self.rest_of_record()? == 0 {
             self.decrypt()?;
         }
-        Ok(count)
+        Poll::Ready(Ok(count))
     }
 
     /// The bytes that are missing until the end of the record that has begun.
@@ -220,7 +235,7 @@ impl TlsReading {
         let Some(header) = staged.first_chunk::<HEADER_BYTES>() else {
             return Ok(HEADER_BYTES - staged.len());
         };
-        let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
+        let length = body_bytes(header);
         if length > RECORD_BYTES_MAX {
             let what = "a record of TLS is too long";
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
@@ -228,15 +243,21 @@ impl TlsReading {
         Ok(HEADER_BYTES + length - staged.len())
     }
 
-    /// Decrypts what is staged, until a caller has to take the result.
-    fn decrypt(&mut self) -> io::Result<()> {
-        let state = &mut *self.socket.state.lock();
+    /// Decrypts what is staged, until a caller has to take the result. Returns whether the session
+    /// has taken any bytes.
+    fn decrypt(&mut self) -> io::Result<bool> {
+        let (state, before) = (&mut *self.socket.state.lock(), self.start);
         let Some(session) = &mut state.session else {
-            return Ok(());
+            return Ok(false);
         };
-        while self.start < self.end && (session.wants_read() || !state.reads_ahead) {
-            let mut rest = &self.staged[self.start..self.end];
-            let taken = session.read_tls(&mut rest)?;
+        while session.wants_read() || !state.reads_ahead {
+            let mut part = self.parts.next(&self.staged[self.start..self.end]);
+            // The session would take that for the end of the stream.
+            if part.is_empty() {
+                break;
+            }
+            let taken = session.read_tls(&mut part)?;
+            self.parts.taken(taken);
             self.start += taken;
             if let Err(error) = session.process_new_packets() {
                 // The peer is told the reason, if that is possible without waiting.
@@ -247,31 +268,30 @@ impl TlsReading {
                 break;
             }
         }
-        Ok(())
+        Ok(self.start > before)
     }
 
     fn is_plain(&self) -> bool {
         self.socket.state.lock().session.is_none()
     }
 
-    /// Waits for decrypted bytes, and lets `take` have them. Returns `end` at the end of the
-    /// stream.
-    async fn decrypted<T>(
+    /// Waits for decrypted bytes, and returns how many of them `take` has taken. Returns 0 at the
+    /// end of the stream.
+    fn poll_decrypted(
         &mut self,
-        end: T,
-        mut take: impl FnMut(Reader<'_>) -> io::Result<T>,
-    ) -> io::Result<T> {
+        context: &mut Context<'_>,
+        mut take: impl FnMut(Reader<'_>) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
         loop {
             let taken = self.socket.with(|session| Some(take(session.reader())));
-            match taken.ok_or(io::ErrorKind::NotConnected)? {
+            match taken.ok_or(io::Error::from(io::ErrorKind::NotConnected))? {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                taken => return taken,
+                taken => return Poll::Ready(taken),
             }
-            if self.start < self.end && self.socket.state.lock().reads_ahead {
-                // The caller has taken what was decrypted, so there is room again.
-                self.decrypt()?;
-            } else if self.receive().await? == 0 {
-                return Ok(end);
+            // The caller has taken what was decrypted, so there is room again.
+            let has_more = self.start < self.end && self.socket.state.lock().reads_ahead;
+            if !(has_more && self.decrypt()?) && ready!(self.poll_receive(context))? == 0 {
+                return Poll::Ready(Ok(0));
             }
         }
     }
@@ -290,23 +310,47 @@ fn explain(error: Error, is_client: bool) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, what)
 }
 
-#[async_trait]
 impl ReadHalf for TlsReading {
-    async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if !self.is_plain() {
-            return self.decrypted(0, |mut reader| reader.read(into)).await;
+    fn poll_read(&mut self, context: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.poll_read_vectored(context, &mut [IoSliceMut::new(into)])
+    }
+
+    fn poll_read_vectored(
+        &mut self,
+        context: &mut Context<'_>,
+        into: &mut [IoSliceMut<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.is_plain() {
+            // Nothing is staged: until the encryption ended, only whole records were read.
+            return tcp::poll_read(&self.socket.stream, context, into);
         }
-        // Nothing is staged: until the encryption ended, only whole records were read.
-        tcp::read(&self.socket.stream, into).await
+        self.poll_decrypted(context, |mut reader| {
+            let mut count = 0;
+            for buf in &mut *into {
+                // What is wrong with a later buffer shows again at the next call.
+                let read = reader.read(buf);
+                let read = if count == 0 { read? } else { read.unwrap_or(0) };
+                count += read;
+                if read < buf.len() {
+                    break;
+                }
+            }
+            Ok(count)
+        })
     }
 
     fn can_land(&self) -> bool {
         true
     }
 
-    async fn land(&mut self, into: &ProgramBuf, part: &mut Range<usize>) -> io::Result<()> {
+    fn poll_land(
+        &mut self,
+        context: &mut Context<'_>,
+        into: &ProgramBuf,
+        part: &mut Range<usize>,
+    ) -> Poll<io::Result<()>> {
         if self.is_plain() {
-            return tcp::land(&self.socket.stream, into, part).await;
+            return tcp::poll_land(&self.socket.stream, context, into, part);
         }
         while part.start < part.end {
             let copy = |mut reader: Reader<'_>| {
@@ -320,12 +364,12 @@ impl ReadHalf for TlsReading {
                 reader.consume(count);
                 Ok(count)
             };
-            match self.decrypted(0, copy).await? {
+            match ready!(self.poll_decrypted(context, copy))? {
                 0 => break,
                 count => part.start += count,
             }
         }
-        Ok(())
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -352,7 +396,7 @@ impl WriteHalf for TlsWriting {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         if *unreported == 0 {
-            *unreported = encrypt(session, slices)?;
+            *unreported = session.writer().write_vectored(slices)?;
             if !send(session, &socket.stream)? {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
@@ -370,20 +414,5 @@ impl WriteHalf for TlsWriting {
 
     fn move_here(self: Box<Self>) -> io::Result<TcpStream> {
         tcp::duplicate(&self.0.stream)
-    }
-}
-
-/// Encrypts the beginning of the bytes. Returns how many.
-fn encrypt(session: &mut Connection, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-    let (mut count, mut bytes) = (0, 0);
-    while count < slices.len() && (count == 0 || bytes + slices[count].len() <= UNSENT_BYTES_MAX) {
-        bytes += slices[count].len();
-        count += 1;
-    }
-    match slices {
-        [first, ..] if first.len() > UNSENT_BYTES_MAX => {
-            session.writer().write(&first[..UNSENT_BYTES_MAX])
-        }
-        _ => session.writer().write_vectored(&slices[..count]),
     }
 }

@@ -21,6 +21,6 @@ pub const CLIENTS: Roles = Roles::of(&[Role::Client, Role::Mover, Role::Admin]);
 /// Everyone who may look at the state of the cluster.
 pub const VIEWERS: Roles = Roles::of(&[Role::Viewer, Role::Admin]);
 /// Those who act on the level of the cluster, or look at it.
-pub const LEVEL_READERS: Roles = Roles::of(&[Role::Meta, Role::Mover, Role::Viewer, Role::Admin]);
+pub const LEVEL_READERS: Roles = CLIENTS.and(META).and(VIEWERS);
 /// Operators.
 pub const ADMINS: Roles = Roles::of(&[Role::Admin]);

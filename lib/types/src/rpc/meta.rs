@@ -32,7 +32,7 @@ pub use self::{
     delegations::{
         Deferred, DeferredChange, EPOCH, FileStep, LOG_BATCH_MAX, LogEntry, NewFile,
         PRIVATE_BYTES_MAX, RUN_LENGTH, RecallUnitsRequest, RefusedDataRequest, ReservedIds,
-        UNITS_MAX, WriteBackReply, WriteBackRequest,
+        UNITS_MAX, UnitQuotas, WriteBackReply, WriteBackRequest,
     },
     edits::{EDITS_MAX, ENTRIES_MAX, Edit, EditChange},
     files::{

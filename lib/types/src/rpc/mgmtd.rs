@@ -179,6 +179,8 @@ methods! { Mgmtd:
     GetLevel = 62, "mgmtd.get_level", () => u16, by LEVEL_READERS;
     /// Says that a mount is fenced or has refused data, or that this has ended.
     ReportWriteBack = 63, "mgmtd.report_write_back", (ClientId, WriteBackReport) => (), by CLIENTS;
+    /// Takes the flooded disks of a storage node, which repeats this while it has any.
+    SendFloods = 64, "mgmtd.floods", (NodeId, Vec<crate::report::Flood>) => (), by STORAGE;
 }
 
 /// The methods that a follower passes on: those that mounts, metadata servers and movers need.
@@ -202,6 +204,7 @@ pub const PASSED_ON: &[u16] = &[
     SendReport::METHOD,
     SendDetails::METHOD,
     SendFilesets::METHOD,
+    SendFloods::METHOD,
 ];
 
 /// See `PassOn`.

@@ -59,10 +59,14 @@ fn batches_and_their_replies() {
         next: 8,
         layouts: vec![layout()],
     };
+    let quotas = meta::UnitQuotas {
+        tops: vec![InodeId(4)],
+        members: [InodeId(3)].into(),
+    };
     let reply = meta::WriteBackReply {
         committed: 300,
         ended: Some("a".to_owned()),
-        acquired: vec![(Unit::Directory(PARENT), vec![InodeId(4)])],
+        acquired: vec![(Unit::Directory(PARENT), quotas)],
         reserved: vec![(6, ids)],
         credits: vec![(InodeId(4), Amount { bytes: 1, files: 2 })],
         must_pause: true,
@@ -70,7 +74,7 @@ fn batches_and_their_replies() {
     };
     on_the_wire(
         &reply,
-        "ac020101610100050104010607080101028080400403820200010401020109",
+        "ac0201016101000501040103010607080101028080400403820200010401020109",
     );
 }
 

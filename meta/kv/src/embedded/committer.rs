@@ -213,7 +213,8 @@ impl Committer {
         };
         let mut batch = Batch::new(&base);
         let mut accepted = SmallVec::new();
-        let free = shared.space.free();
+        // A cache is checked before the log gets a change (`Cacheable`).
+        let free = (shared.config.sync != SyncPolicy::Chains).then(|| shared.space.free());
         let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
             && let Some(Job { request, reply }) = jobs.next()
@@ -310,10 +311,13 @@ impl crate::logged::Cacheable for OpenStore {
     }
 }
 
-/// A cache is checked before the log gets a change (`Cacheable`).
-fn admissible(shared: &OpenStore, free: FreeSpace, request: &CommitRequest) -> Result<(), KvError> {
+fn admissible(
+    shared: &OpenStore,
+    free: Option<FreeSpace>,
+    request: &CommitRequest,
+) -> Result<(), KvError> {
     shared.failure.check()?;
-    if shared.config.sync != SyncPolicy::Chains && !free.admits(&request.writes) {
+    if free.is_some_and(|it| !it.admits(&request.writes)) {
         return Err(KvError::Full);
     }
     Ok(())

@@ -186,6 +186,7 @@ pub async fn end(
                     take_asked(ctx, &mut inode, Count::No)?;
                 }
                 store::session::unreported::clear(txn, inode.id);
+                end_writing(txn, &mut inode).await?;
                 // Readers on other clients may keep the file.
                 resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
                 unlinking::discard(txn, ctx, &inode).await?;
@@ -203,11 +204,7 @@ pub async fn end(
             }
         }
     }
-    if store::inode::tags::is_being_written(&inode)
-        && !store::session::has_writer(txn, inode.id).await?
-    {
-        store::inode::tags::end_writing(&mut inode)?;
-    }
+    end_writing(txn, &mut inode).await?;
     resizing::store(txn, ctx, &before, &inode, Resize::Close).await?;
     if writes && inode.rare.layers.as_ref().is_some_and(Stack::may_hide) {
         references::queue_merge(txn, inode.id, ctx.now_ns);
@@ -217,6 +214,16 @@ pub async fn end(
         Box::pin(writers::update(txn, &inode)).await?;
     }
     Ok(inode)
+}
+
+/// Decides whether a file is finished, if its last writer has gone.
+async fn end_writing(txn: &mut dyn Transaction, inode: &mut Inode) -> Result<(), MetaError> {
+    if store::inode::tags::is_being_written(inode)
+        && !store::session::has_writer(txn, inode.id).await?
+    {
+        store::inode::tags::end_writing(inode)?;
+    }
+    Ok(())
 }
 
 /// Applies the end of a session to the inode. Returns false when the length remains uncertain.

@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use common::text::{self, some_of};
-use types::{access::paths, health::Kind, id::NodeId, job::Scope};
+use types::{access::paths, health::Kind, id::NodeId, job::Scope, user::Sharer};
 
 use super::{Judge, micros, name};
 use crate::leader::lease::{Evidence, Part, Verdict};
@@ -178,6 +178,28 @@ impl Judge<'_> {
                 text,
                 "unless the links are saturated, check their cables and ports",
             );
+        }
+    }
+
+    /// Names those who flood disks, with the one that floods the most disks first (protocol FA1).
+    pub(super) fn floods(&mut self) {
+        let mut disks = BTreeMap::<_, Vec<String>>::new();
+        for (node, (flood, client)) in &self.facts.floods {
+            if let Sharer::User { uid, .. } = flood.user {
+                let of_user = disks.entry((uid, client)).or_default();
+                of_user.push(Scope::disk(*node, flood.disk).to_string());
+            }
+        }
+        let mut users = Vec::from_iter(disks);
+        users.sort_by_key(|(_, disks)| Reverse(disks.len()));
+        let named = users.into_iter().map(|((uid, client), disks)| {
+            let client = client.as_ref().map(|it| format!(" on `{it}`"));
+            let (client, disks) = (client.unwrap_or_default(), some_of(disks.into_iter()));
+            format!("user {uid}{client} floods the disks {disks}")
+        });
+        if named.len() > 0 {
+            let remedy = "others still get their shares; `penstock top` shows the programs";
+            self.add(Kind::DiskFlooded, "disks", some_of(named), remedy);
         }
     }
 

@@ -105,6 +105,10 @@ fn the_nodes_that_served_last_are_named() {
     model.kill(1);
     model.kill(2);
     assert!(text_of(&model, Kind::ChainUnavailable).contains("repair their disks: 2."));
+    let checks = overview_of(&model).checks.into_iter();
+    let away = checks.filter(|check| check.id == Kind::NodeAway.id());
+    let may_go = Vec::from_iter(away.map(|check| check.remedy.contains("node remove")));
+    assert_eq!(may_go, [true, false]);
 }
 
 #[test]
@@ -201,6 +205,29 @@ async fn a_fence_and_refused_data_are_named_in_bounded_texts_until_they_end() {
     reports.take_write_back(now, client, String::new(), WriteBackReport::default());
     model.facts.write_backs = reports.write_backs(now);
     assert_eq!(problems(&model), [""; 0]);
+}
+
+/// Checks protocol FA1.
+#[tokio::test(start_paused = true)]
+async fn a_flood_is_named_with_its_user_and_client_until_its_reports_end() {
+    let mut model = Model::new(3, 1, 0).with_chains(2, 3);
+    let mut reports = crate::leader::reports::Reports::default();
+    let now = common::env::Env::seeded(1).now();
+    let flood = types::report::Flood {
+        disk: types::id::DiskIndex(0),
+        user: types::user::Sharer::User { tree: 0, uid: 1000 },
+        client: types::id::ClientId(7),
+    };
+    for node in [NodeId(1), NodeId(2)] {
+        reports.take_floods(now, node, vec![(flood, Some("host\n7".to_owned()))]);
+    }
+    model.facts.floods = reports.floods(now);
+    let text = text_of(&model, Kind::DiskFlooded);
+    assert!(
+        text.contains("user 1000 on `host7` floods the disks 1"),
+        "{text}"
+    );
+    assert_eq!(reports.floods(now + Duration::from_secs(7)), []);
 }
 
 /// Checks protocol OP25.

@@ -74,6 +74,12 @@ pub(crate) fn replace_block(whole: Checksum, old: Checksum, new: Checksum, after
     Checksum(whole.0 ^ shift_by(old.0 ^ new.0, after))
 }
 
+/// The checksum of the whole content after its end was replaced by one that is at least as long.
+/// Each end has its checksum and its length.
+pub(crate) fn replace_end(whole: Checksum, [old, new]: [(Checksum, u32); 2]) -> Checksum {
+    Checksum(shift_by(whole.0 ^ old.0.0, new.1 - old.1) ^ new.0.0)
+}
+
 /// The checksums of the blocks of some content.
 pub(crate) fn of_blocks(content: &[u8]) -> impl Iterator<Item = Checksum> {
     content.chunks(BLOCK_BYTES as usize).map(Checksum::of)
@@ -82,12 +88,14 @@ pub(crate) fn of_blocks(content: &[u8]) -> impl Iterator<Item = Checksum> {
 /// The checksum of `length` bytes of content, computed from the checksums of its blocks.
 pub(crate) fn of_whole(blocks: &[Checksum], length: u32) -> Checksum {
     assert_eq!(blocks.len(), block_count(length) as usize);
-    let mut left = length;
-    blocks.iter().fold(Checksum::default(), |whole, &block| {
-        let block_length = left.min(BLOCK_BYTES);
-        left -= block_length;
-        append_block(whole, block, block_length)
-    })
+    let Some((last, full)) = blocks.split_last() else {
+        return Checksum::default();
+    };
+    let table = &SHIFTS[BLOCK_BYTES.trailing_zeros() as usize];
+    let before = full
+        .iter()
+        .fold(0, |crc, block| shift(crc, table) ^ block.0);
+    append_block(Checksum(before), *last, (length - 1) % BLOCK_BYTES + 1)
 }
 
 /// A payload that was hashed block by block when it was received, so that its bytes need not be
@@ -97,19 +105,25 @@ pub(crate) fn of_whole(blocks: &[Checksum], length: u32) -> Checksum {
 pub struct Hashed {
     bytes: SharedBuf,
     blocks: Arc<[Checksum]>,
+    whole: Checksum,
 }
 
 impl Hashed {
     /// Hashes the bytes block by block.
     pub fn new(bytes: SharedBuf) -> Self {
-        let blocks = of_blocks(&bytes).collect();
-        Self { bytes, blocks }
+        let blocks: Arc<[_]> = of_blocks(&bytes).collect();
+        let length = u32::try_from(bytes.len()).expect("no payload has 4 GiB");
+        let whole = of_whole(&blocks, length);
+        Self {
+            bytes,
+            blocks,
+            whole,
+        }
     }
 
     /// The checksum of the whole payload.
     pub fn whole(&self) -> Checksum {
-        let length = u32::try_from(self.bytes.len()).expect("no payload has 4 GiB");
-        of_whole(&self.blocks, length)
+        self.whole
     }
 
     /// The payload itself.
@@ -159,6 +173,16 @@ mod tests {
         let new = Checksum::of(&content[4096..8192]);
         let replaced = replace_block(before, old, new, 4096 + 100);
         assert_eq!(replaced, Checksum::of(&content));
+    }
+
+    #[test]
+    fn replacing_the_end_updates_the_whole_checksum() {
+        let (start, new) = (bytes(8192), [7; 9000]);
+        for old in [&[][..], &[1], &[2; 4095]] {
+            let ends = [old, &new].map(|it| (Checksum::of(it), it.len() as u32));
+            let replaced = replace_end(Checksum::of(&start).append(old), ends);
+            assert_eq!(replaced, Checksum::of(&start).append(&new));
+        }
     }
 
     #[test]

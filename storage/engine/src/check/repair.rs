@@ -2,7 +2,7 @@
 //!
 //! A repair with `DropDamaged` loses data: it drops versions that cannot be read. If the chain has
 //! another serving replica, a resync restores them. If this is the last replica of the chain, they
-//! are lost permanently: files then read as zeros there, or are shorter. A damaged committed
+//! are lost permanently: reads of them then fail, or return zeros. A damaged committed
 //! version is kept while an intact pending version exists: the chain completes the pending version
 //! first, and after that the damaged one is no longer needed.
 //!

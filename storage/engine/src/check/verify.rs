@@ -117,7 +117,7 @@ async fn detail(
     content: &Content,
 ) -> Result<Arc<Detail>, String> {
     let head = &version.head;
-    let detail = match content.detail.load_full() {
+    let detail = match content.detail() {
         Some(detail) => detail,
         None => {
             let store = context.store.clone();

@@ -145,7 +145,7 @@ fn a_head_converts_without_loss() {
         assert_eq!((head.tag(), StoredHead::from(head)), (tag, stored));
     }
     // There is one in memory for each chunk.
-    assert_eq!(size_of::<Version>(), 64);
+    assert_eq!(size_of::<Version>(), 72);
 }
 
 #[test]

@@ -131,24 +131,17 @@ impl UringDevice {
 
     /// Submits the reads with one system call, unless there are more than the ring takes.
     async fn read_together(&self, mut reads: Vec<DeviceRead>) -> io::Result<Vec<ReadResult>> {
-        let at_once =
-            |count| u32::try_from(count).map_or(self.reads_max, |it| it.min(self.reads_max));
-        let _admitted = self
-            .reads
-            .acquire_many(at_once(reads.len()))
-            .await
-            .map_err(|_| closed())?;
-        let (results, receiver) = ReadResults::new(reads.len());
-        let (mut reads, mut operations) = (reads.drain(..).enumerate(), Vec::new());
-        let mut last: Option<(FileId, Arc<OpenFile>)> = None;
+        let (mut reads, mut all) = (reads.drain(..), Vec::new());
         while reads.len() > 0 {
-            let count = at_once(reads.len());
+            let count =
+                u32::try_from(reads.len()).map_or(self.reads_max, |it| it.min(self.reads_max));
+            let admitted = self.reads.acquire_many(count).await;
+            let _admitted = admitted.map_err(|_| closed())?;
             let permits = self.permits.clone().acquire_many_owned(count).await;
-            let mut permits = permits.map_err(|_| closed())?;
-            operations.reserve(count as usize);
-            while let Some((permit, (index, mut read))) =
-                permits.split(1).and_then(|it| Some((it, reads.next()?)))
-            {
+            let (results, receiver) = ReadResults::new(permits.map_err(|_| closed())?);
+            let mut operations = Vec::with_capacity(count as usize);
+            let mut last: Option<(FileId, Arc<OpenFile>)> = None;
+            for (index, mut read) in reads.by_ref().take(count as usize).enumerate() {
                 let aligned = {
                     let (address, length) = read.into.memory();
                     check_range(read.offset, address.addr(), length)
@@ -161,22 +154,22 @@ impl UringDevice {
                 match file {
                     Ok(file) => {
                         last = Some((read.file, file.clone()));
-                        operations.push(Operation::read(
-                            file,
-                            read,
-                            results.clone(),
-                            index,
-                            permit,
-                        ));
+                        operations.push(Operation::read(file, read, results.clone(), index));
                     }
                     Err(error) => results.set(index, Err(error)),
                 }
             }
-            self.ring_for_reads().push(operations.drain(..))?;
+            self.ring_for_reads().push(operations)?;
+            // The last use of a removed file has to be that of an operation.
+            drop((results, last));
+            let results = receiver.await.map_err(|_| closed())?;
+            if all.is_empty() {
+                all = results;
+            } else {
+                all.extend(results);
+            }
         }
-        // The last use of a removed file has to be that of an operation.
-        drop((results, last));
-        receiver.await.map_err(|_| closed())
+        Ok(all)
     }
 
     async fn write_as(

@@ -128,7 +128,7 @@ impl Inner {
             };
             let pending = record.pending.as_ref().and_then(|version| version.slot());
             let is_below = pending.is_some_and(|slot| Arc::ptr_eq(slot, &content.slot));
-            let detail = content.detail.load_full();
+            let detail = content.detail();
             let mut overlay = detail.iter().flat_map(|detail| &detail.overlay);
             !is_below && overlay.any(|(_, logged)| lies_there(logged))
         })
@@ -300,7 +300,7 @@ impl Inner {
         let committed = record.committed.as_ref();
         let Some((version, content, detail)) = committed.and_then(|version| {
             let content = version.content.as_ref()?;
-            Some((version, content, content.detail.load_full()?))
+            Some((version, content, content.detail()?))
         }) else {
             return;
         };
@@ -402,7 +402,7 @@ impl Windows {
 impl Candidate {
     /// The blocks of a version that are in the windows; `None` when there are none.
     fn of(key: ChunkKey, version: Arc<Version>, windows: &Windows) -> Option<Self> {
-        let detail = version.content.as_ref()?.detail.load_full()?;
+        let detail = version.content.as_ref()?.detail()?;
         let blocks: Vec<Block> = detail
             .overlay
             .iter()

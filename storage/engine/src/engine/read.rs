@@ -109,7 +109,7 @@ impl Source {
     /// is compared with the checksum in its record (protocol GW3).
     fn at_hand(chunk: ChunkId, version: Arc<Version>, range: &Range<u32>) -> Option<Self> {
         let is_whole = range.start == 0 && range.end >= version.head.length;
-        let detail = match version.content.as_ref()?.detail.load_full() {
+        let detail = match version.content.as_ref()?.detail() {
             Some(detail) => detail,
             None if is_whole => NO_SUMS.clone(),
             None if version.head.length <= BLOCK_BYTES => {
@@ -127,6 +127,13 @@ impl Source {
     pub(crate) fn slot(&self) -> &Arc<Slot> {
         let content = self.version.content.as_ref();
         &content.expect("a source has content").slot
+    }
+
+    /// The file and the offset of a block in the slot.
+    fn in_slot(&self, block: u32) -> (FileId, u64) {
+        let position = self.slot().position();
+        let offset = position.offset() + u64::from(block) * u64::from(BLOCK_BYTES);
+        (position.group.into(), offset)
     }
 
     /// The length of the whole content.
@@ -162,27 +169,9 @@ pub(crate) enum Run {
     Memory(SharedBuf),
 }
 
-enum BlockSource<'a> {
-    Device(FileId, u64),
-    Memory(&'a SharedBuf),
-}
-
-impl Run {
-    /// Where its bytes are. `first` is its first block.
-    fn location(&self, source: &Source, first: u32) -> BlockSource<'_> {
-        match self {
-            Self::Slot => {
-                let position = source.slot().position();
-                let offset = position.offset() + u64::from(first) * u64::from(BLOCK_BYTES);
-                BlockSource::Device(position.group.into(), offset)
-            }
-            Self::Log { segment, at } => {
-                let offset = u64::from(*at) * u64::from(BLOCK_BYTES);
-                BlockSource::Device(segment.file(), offset)
-            }
-            Self::Memory(bytes) => BlockSource::Memory(bytes),
-        }
-    }
+/// The file and the offset of a block of the log.
+fn in_log(segment: &Segment, block: u32) -> (FileId, u64) {
+    (segment.file(), u64::from(block) * u64::from(BLOCK_BYTES))
 }
 
 impl Inner {
@@ -240,7 +229,7 @@ impl Inner {
         let Some(content) = &version.content else {
             return Ok(None);
         };
-        let detail = match content.detail.load_full() {
+        let detail = match content.detail() {
             Some(detail) => Some(detail),
             None => match self.load_sums(vec![key]).await?.pop() {
                 Some(sums) => self.keep_sums(key, version, &sums)?,
@@ -288,7 +277,7 @@ impl Inner {
         if detail.sums.len() != block_count(version.head.length) as usize {
             return Err(self.checksums_missing(key));
         }
-        content.detail.store(Some(detail.clone()));
+        content.set_detail(detail.clone());
 
         Ok(Some(detail))
     }
@@ -329,13 +318,15 @@ impl Inner {
         first: u32,
         mut buf: RegisteredBuf,
     ) -> Result<RegisteredBuf, EngineError> {
-        let read = match run.location(source, first) {
-            BlockSource::Device(file, offset) => self.slots.device().read(file, offset, buf).await,
-            BlockSource::Memory(bytes) => {
+        let (file, offset) = match &run {
+            Run::Slot => source.in_slot(first),
+            Run::Log { segment, at } => in_log(segment, *at),
+            Run::Memory(bytes) => {
                 buf.copy_from_slice(bytes);
-                Ok(buf)
+                return Ok(buf);
             }
         };
+        let read = self.slots.device().read(file, offset, buf).await;
         read.map_err(|error| EngineError::ReadFailed {
             chunk: source.chunk,
             reason: error.to_string(),

@@ -15,9 +15,10 @@ mod last_blocks;
 mod plan;
 mod shape;
 
-use std::{panic::AssertUnwindSafe, sync::Arc};
+use std::{panic::AssertUnwindSafe, pin::pin, sync::Arc};
 
 use common::{
+    env::pin_with,
     panics,
     trace::{self, Subject},
 };
@@ -75,7 +76,7 @@ impl Engine {
         self.inner.health.check()?;
         let inner = self.inner.clone();
         let is_small = matches!(request.change.payload_length(), Some(bytes) if bytes <= inner.small_update_bytes);
-        let work = async move {
+        let work = || async move {
             let _guard = inner.health.fail_on_panic(PANICKED);
             inner.update(request, hashed).await
         };
@@ -84,7 +85,7 @@ impl Engine {
         }
         // A task of its own would cost more than the work (protocol CC6).
         let _step = trace::step("disk", Subject::None);
-        let work = AssertUnwindSafe(panics::contained_task(work)).catch_unwind();
+        let work = pin_with(|| AssertUnwindSafe(panics::contained_task(work())).catch_unwind());
         let result = self.inner.env.finish_anyway("engine-update", work).await;
         result.unwrap_or_else(|_| Err(self.inner.health.fail(PANICKED.to_owned())))
     }
@@ -98,7 +99,7 @@ impl Engine {
     pub async fn relocate(&self, key: ChunkKey) -> Result<bool, EngineError> {
         self.inner.health.check()?;
         let inner = self.inner.clone();
-        self.run_to_completion(async move {
+        self.run_to_completion(|| async move {
             let _guard = inner.health.fail_on_panic(PANICKED);
             inner.relocate(key).await
         })
@@ -106,15 +107,14 @@ impl Engine {
     }
 
     /// Runs work on slots in its own task, which continues even if the caller is cancelled.
-    async fn run_to_completion<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T, EngineError>> + Send + 'static,
-    ) -> Result<T, EngineError> {
+    async fn run_to_completion<T, F>(&self, work: impl FnOnce() -> F) -> Result<T, EngineError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, EngineError>> + Send + 'static,
+    {
         let _step = trace::step("disk", Subject::None);
-        let task = self
-            .inner
-            .env
-            .spawn("engine-update", panics::contained_task(work));
+        let work = pin_with(|| panics::contained_task(work()));
+        let task = self.inner.env.spawn("engine-update", work);
         let result = task.join().await;
         result.unwrap_or_else(|| Err(self.inner.health.fail(PANICKED.to_owned())))
     }
@@ -131,9 +131,8 @@ impl Engine {
         update_version: ChunkVersion,
         chain_version: ChainVersion,
     ) -> Result<ChunkMeta, EngineError> {
-        let _step = trace::step("disk", Subject::None);
         self.inner.health.check()?;
-        self.inner.committer.wait_for_space().await?;
+        trace::waiting("disk", pin!(self.inner.committer.wait_for_space())).await?;
         let mut state = self.inner.state.lock();
         let record = state.find(key)?.cloned();
         let record = record.unwrap_or_default();
@@ -360,7 +359,7 @@ impl Inner {
         if is_log(request.key.chunk.inode)
             && let Some(bytes) = written.partial_last_block(request, shape)
             && let Some(content) = &written.content
-            && let Some(detail) = content.detail.load_full()
+            && let Some(detail) = content.detail()
         {
             self.last_blocks.insert(&detail, bytes);
         }
@@ -442,7 +441,7 @@ fn drop_folded_blocks(
     if committed.map(Arc::as_ptr) == base.map(Arc::as_ptr) {
         return;
     }
-    let detail = |version: &Version| version.content.as_ref()?.detail.load_full();
+    let detail = |version: &Version| version.content.as_ref()?.detail();
     let (Some(content), Some(made)) = (&pending.content, detail(pending)) else {
         return;
     };
@@ -457,9 +456,7 @@ fn drop_folded_blocks(
     });
     if overlay.len() < made.overlay.len() {
         let sums = made.sums.clone();
-        content
-            .detail
-            .store(Some(Arc::new(Blocks { sums, overlay })));
+        content.set_detail(Arc::new(Blocks { sums, overlay }));
     }
 }
 
@@ -610,7 +607,7 @@ mod tests {
         durability.wait(&inner.health).await.unwrap();
         let state = inner.state.lock();
         let pending = state.in_use(key).unwrap().pending.as_ref().unwrap();
-        let detail = pending.content.as_ref().unwrap().detail.load_full();
+        let detail = pending.content.as_ref().unwrap().detail();
         let blocks: Vec<u32> = detail
             .unwrap()
             .overlay

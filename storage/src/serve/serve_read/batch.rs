@@ -2,22 +2,24 @@
 //!
 //! One pass looks up all chunks. The reads of each disk are submitted together and answered
 //! together. Only a read that needs more gets a future of its own: one that has to ask the head,
-//! whose blocks are in the log, or that fails.
+//! whose blocks are scattered over the log, or that fails.
 
 use std::sync::Arc;
 
-use common::env::Mistake;
+use common::env::{Mistake, pin_with};
 use engine::{PlannedRead, Verify};
 use net::Incoming;
 use role::OPERATION_COST;
 use smallvec::SmallVec;
 use types::{
+    id::InodeId,
     layout::CHUNK_SIZE_MAX,
     rpc::storage::{ReadChunks, ReadDone, ReadItem, ReadMode, ReadReply, ReadRequest},
     status::Status,
+    version::ChainVersion,
 };
 
-use super::{check_capability, confirmed, counted, failed, push_of, read};
+use super::{check_capability, confirmed, count, failed, push_of, read};
 use crate::{
     node::Node,
     replica::{read::Confirmed, role::Standing},
@@ -101,7 +103,7 @@ pub(crate) async fn read_all(node: &Node, request: &ReadRequest, incoming: &Inco
         in_parts: incoming.is_in_parts(),
     };
     let groups: Vec<_> = groups.into_iter().map(run).collect();
-    let (parts, results) = Box::pin(parts::run_groups(groups, manner, tell)).await;
+    let (parts, results) = pin_with(|| parts::run_groups(groups, manner, tell)).await;
     ReadReply { results, parts }
 }
 
@@ -118,24 +120,23 @@ fn plan(
         && !node.env.makes_mistake(Mistake::ServePending);
     let mut serving = Serving {
         node,
-        now: node.env.now(),
+        now: incoming.started,
         known: SmallVec::new(),
     };
-    let mut groups: SmallVec<Group, 1> = SmallVec::new();
+    let (mut groups, may_lend) = (SmallVec::<Group, 1>::new(), incoming.may_lend());
     for (number, item) in (0..).zip(&request.reads) {
-        let target = is_usual.then(|| serving.target(item)).flatten();
-        let Some((target, mut read)) = target.and_then(|it| {
-            Some((
-                it,
-                look_up(node, it, item, is_frozen(incoming, number), incoming)?,
-            ))
+        let known = is_usual.then(|| serving.target(item)).flatten();
+        let Some((target, mut read)) = known.and_then(|it| {
+            let read = look_up(node, it, item, is_frozen(incoming, number), incoming)?;
+            Some((&it.target, read))
         }) else {
             groups.push(Group::Single(number));
             continue;
         };
         target.disk.count_read(item.length);
         let offset = item.destination_offset as usize;
-        let is_lent = read.lend(|length| incoming.lend(item.destination, offset, length).ok()?);
+        let lend = |length| incoming.lend(item.destination, offset, length).ok()?;
+        let is_lent = may_lend && read.lend(lend);
         let pushed = if is_lent { 0 } else { read.length() as usize };
         let same = groups.iter_mut().find_map(|group| match group {
             Group::Disk(it)
@@ -184,17 +185,22 @@ impl DiskReads {
 struct Serving<'a> {
     node: &'a Node,
     now: common::env::Instant,
-    known: SmallVec<(Arc<Target>, types::version::ChainVersion), 16>,
+    known: SmallVec<Known, 16>,
+}
+
+struct Known {
+    target: Arc<Target>,
+    version: ChainVersion,
+    /// A layer that has had no marker there after the request had arrived.
+    unsealed: Option<InodeId>,
 }
 
 impl Serving<'_> {
-    fn target(&mut self, item: &ReadItem) -> Option<&Arc<Target>> {
+    fn target(&mut self, item: &ReadItem) -> Option<&mut Known> {
         let is_named = |target: &Target| target.id == item.target && target.chain == item.chain;
-        let is_it = |(target, version): &(Arc<Target>, _)| {
-            is_named(target) && *version == item.chain_version
-        };
+        let is_it = |it: &Known| is_named(&it.target) && it.version == item.chain_version;
         if let Some(index) = self.known.iter().position(is_it) {
-            return Some(&self.known[index].0);
+            return Some(&mut self.known[index]);
         }
         let target = self
             .node
@@ -205,8 +211,12 @@ impl Serving<'_> {
         self.node
             .check_at(self.now, &target, &target.view(), serving)
             .ok()?;
-        self.known.push((target, item.chain_version));
-        self.known.last().map(|(target, _)| target)
+        self.known.push(Known {
+            target,
+            version: item.chain_version,
+            unsealed: None,
+        });
+        self.known.last_mut()
     }
 }
 
@@ -220,14 +230,18 @@ fn is_frozen(incoming: &Incoming, number: u16) -> bool {
 /// `None` if the read needs more than the disk.
 fn look_up(
     node: &Node,
-    target: &Target,
+    known: &mut Known,
     item: &ReadItem,
     is_frozen: bool,
     incoming: &Incoming,
 ) -> Option<PlannedRead> {
     check_capability(node, item, incoming).ok()?;
-    if !is_frozen && target.marker(item.chunk.inode).ok()?.is_some() {
-        return None;
+    let (target, layer) = (&*known.target, item.chunk.inode);
+    if !is_frozen && known.unsealed != Some(layer) {
+        if target.marker(layer).ok()?.is_some() {
+            return None;
+        }
+        known.unsealed = Some(layer);
     }
     let engine = target.disk.engine().ok()?;
     let read = engine.plan_read(target.key(item.chunk), item.offset, item.length)?;
@@ -249,8 +263,9 @@ async fn read_disk(
     let disk = &parts[0].1.disk;
     let _client = disk.pace.client(&node.env);
     let fail_all = |status: Status| {
-        let failed = |number| (number, counted(Err(status.clone())));
-        parts.iter().map(|it| failed(it.0)).collect()
+        let results = Vec::from_iter(parts.iter().map(|it| (it.0, Err(status.clone()))));
+        count(results.iter().map(|it| &it.1));
+        results
     };
     // Reserved before reading, so that a caller that accepts no replies cannot fill the memory with
     // them.
@@ -302,10 +317,7 @@ async fn read_disk(
     {
         return fail_all(status);
     }
-    let mut results: Numbered = results
-        .into_iter()
-        .map(|(number, result)| (number, counted(result)))
-        .collect();
+    count(results.iter().map(|it| &it.1));
     for (number, item) in again {
         let is_frozen = is_frozen(incoming, number);
         let reading = Box::pin(read(node, request.mode, item, is_frozen, incoming));

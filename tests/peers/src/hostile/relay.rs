@@ -68,7 +68,7 @@ impl Handler for Relay {
             if request.source_length(index).is_none() {
                 break;
             }
-            sources.push(request.pull(index).await?);
+            sources.push(request.pull(index)?);
         }
         for index in (0..u16::MAX).map(BulkIndex) {
             let Some(length) = request.destination_length(index) else {

@@ -2,9 +2,10 @@
 //!
 //! `twins` compares them with a mount that defers nothing, `races` lets two of them compete for
 //! names, and `faults` interrupts a copy. Each run also fails if too few changes were deferred,
-//! because it would prove nothing then.
+//! because it would prove nothing then. `locks` judges the delegation of a file's locks.
 
 pub mod faults;
+pub mod locks;
 pub mod races;
 pub mod twins;
 
@@ -14,7 +15,10 @@ mod trees;
 
 use std::{error::Error, time::Duration};
 
-use common::{env::Env, shutdown::Shutdown};
+use common::{
+    env::{Env, Mistake},
+    shutdown::Shutdown,
+};
 use files::{FileSystem, NewMode};
 use net::LinkFaults;
 use types::{id::InodeId, user::Identity};
@@ -153,7 +157,17 @@ fn run_in_cluster(
     outage: Duration,
     judge: impl AsyncFnOnce(&mut Cluster) -> Verdict,
 ) -> Report {
-    run_judged(seed, None, async move |env, report| {
+    run_with_mistake(seed, setup, outage, None, judge)
+}
+
+fn run_with_mistake(
+    seed: u64,
+    setup: Setup,
+    outage: Duration,
+    mistake: Option<Mistake>,
+    judge: impl AsyncFnOnce(&mut Cluster) -> Verdict,
+) -> Report {
+    run_judged(seed, mistake, async move |env, report| {
         let started = Box::pin(Cluster::start(env, setup)).await;
         let mut cluster = started.map_err(|error| error.to_string())?;
         let judging = Box::pin(judge(&mut cluster));

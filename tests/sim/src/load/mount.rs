@@ -113,7 +113,7 @@ impl Mount {
     /// Performs one operation as a program does. Returns what a read has read. Every third file
     /// stays open, and is locked for each operation. All others are used by name and closed each
     /// time.
-    pub(super) async fn perform(&self, chunk: u32, action: Action) -> Result<Vec<u8>, Status> {
+    pub(crate) async fn perform(&self, chunk: u32, action: Action) -> Result<Vec<u8>, Status> {
         if is_locked(chunk) {
             let done = self.files.operation(self.perform_locked(chunk, action));
             return done.expect("the client is connected").await;

@@ -267,18 +267,23 @@ fn the_reads_of_a_ring_wake_one_thread_of_the_mount_and_one_of_the_node() {
         let file = File::open(reader.cluster.mount().join("file")).expect("it exists");
         let of_second = second.register(&file);
         let rings = [(&reader.program, &reader.file), (&second, &of_second)];
-        for ((program, file), own) in rings.into_iter().zip(["io-0", "io-1"]) {
-            let counts = || pids.map(|pid| [own, ""].map(|name| process::wake_ups_of(pid, name)));
-            let before = counts();
+        // The numbers of the node's threads depend on which earlier reads have connected first.
+        let [first, second] = rings.map(|(program, file)| {
+            let counts = |pid| ["io-0", "io-1", ""].map(|name| process::wake_ups_of(pid, name));
+            let before = pids.map(counts);
             (0..READS)
                 .for_each(|number| assert!(program.read(file, number % 4096 * 4096, 4096).is_ok()));
-            for ([own_before, all_before], [own, all]) in before.into_iter().zip(counts()) {
-                let (own, all) = (own - own_before, all - all_before);
+            let after = pids.map(counts);
+            [0, 1].map(|role| {
+                let [zero, one, all] = [0, 1, 2].map(|it| after[role][it] - before[role][it]);
+                let own = zero.max(one);
                 assert!(
                     own > READS / 10 && all - own < READS / 10,
                     "{transport}: {own} of {all}"
                 );
-            }
-        }
+                usize::from(one > zero)
+            })
+        });
+        assert_eq!(first.map(|thread| 1 - thread), second, "{transport}");
     }
 }

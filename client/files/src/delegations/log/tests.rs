@@ -294,3 +294,18 @@ fn the_batches_of_a_user_with_the_most_groups_fit_into_requests() {
         log.remove_through(log.committed() + batch.len() as u64);
     }
 }
+
+#[test]
+fn the_newest_files_of_a_busy_program_stay_private_unless_something_waits() {
+    for is_awaited in [false, true] {
+        let (mut log, now) = (Log::after(0), Env::real().now());
+        log.append(create(InodeId(1), None), None, now);
+        log.append(create(InodeId(2), None), None, now + AGE - MILLISECOND);
+        if is_awaited {
+            log.hurry(2, now + AGE);
+        }
+        next_batch(&mut log, now + AGE);
+        assert!(log.private(InodeId(1)).is_none());
+        assert_eq!(log.private(InodeId(2)).is_none(), is_awaited);
+    }
+}

@@ -9,7 +9,7 @@ use common::env::{Env, Instant};
 use types::{
     id::InodeId,
     lease::{MARGIN, TERM, Unit},
-    rpc::meta::{LogEntry, WriteBackReply, WriteBackRequest},
+    rpc::meta::{LogEntry, UnitQuotas, WriteBackReply, WriteBackRequest},
 };
 
 use super::{DIRECTORY, FILE, reserved, unlink};
@@ -40,7 +40,7 @@ fn exchange(state: &mut State, reply: &WriteBackReply, now: Instant) -> WriteBac
 fn granted(committed: u64) -> WriteBackReply {
     WriteBackReply {
         committed,
-        acquired: vec![(UNIT, Vec::new())],
+        acquired: vec![(UNIT, UnitQuotas::default())],
         ..WriteBackReply::default()
     }
 }
@@ -224,7 +224,7 @@ impl Server {
         }
         let acquired = numbered().filter_map(|(number, entry)| match entry {
             LogEntry::Acquire(unit, _) if number <= self.committed && self.units.contains(unit) => {
-                Some((*unit, Vec::new()))
+                Some((*unit, UnitQuotas::default()))
             }
             _ => None,
         });

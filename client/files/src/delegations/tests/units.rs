@@ -1,12 +1,24 @@
 //! When the mount asks for units, avoids them and returns them, and its credit in quotas.
 
 use common::env::{Env, Instant};
-use types::{id::InodeId, lease::Unit, limit::Amount, rpc::meta::UNITS_MAX};
+use types::{
+    id::InodeId,
+    lease::Unit,
+    limit::Amount,
+    rpc::meta::{UNITS_MAX, UnitQuotas},
+};
 
 use super::{DIRECTORY, FILE, MILLISECOND};
 use crate::delegations::units::{AVOIDED, RECENT, Units};
 
 const UNIT: Unit = Unit::Directory(DIRECTORY);
+
+fn quotas(tops: &[InodeId]) -> UnitQuotas {
+    UnitQuotas {
+        tops: tops.to_vec(),
+        ..UnitQuotas::default()
+    }
+}
 
 /// Whether a mount that makes many changes at this time asks for a unit.
 fn asks(units: &mut Units, unit: Unit, now: Instant) -> bool {
@@ -44,9 +56,9 @@ fn only_the_answer_to_the_last_request_for_a_unit_counts() {
     units.note_asked(UNIT, 1);
     assert!(units.remove(UNIT));
     units.note_asked(UNIT, 3);
-    units.answer(UNIT, 1, Some(&[]), now);
+    units.answer(UNIT, 1, Some(&quotas(&[])), now);
     assert!(!units.holds(UNIT));
-    units.answer(UNIT, 3, Some(&[]), now);
+    units.answer(UNIT, 3, Some(&quotas(&[])), now);
     assert!(units.holds(UNIT) && units.asked(UNIT).is_none());
 }
 
@@ -74,10 +86,10 @@ fn all_files_are_durable_if_too_many_were_synced() {
 #[test]
 fn the_units_with_the_oldest_changes_are_the_surplus() {
     let (mut units, now) = (Units::default(), Env::real().now());
-    units.add(UNIT, Vec::new(), now);
+    units.add(UNIT, quotas(&[]), now);
     for group in 1..UNITS_MAX as u64 {
         assert!(units.surplus().is_empty());
-        units.add(Unit::Group(group), Vec::new(), now);
+        units.add(Unit::Group(group), quotas(&[]), now);
     }
     units.touch(UNIT, now + MILLISECOND);
     let surplus = units.surplus();
@@ -93,8 +105,8 @@ fn the_credit_of_a_directory_is_the_least_of_its_quotas() {
         bytes,
         files,
     });
-    units.add(Unit::Directory(outer), vec![outer], now);
-    units.add(UNIT, vec![outer, inner], now);
+    units.add(Unit::Directory(outer), quotas(&[outer]), now);
+    units.add(UNIT, quotas(&[outer, inner]), now);
     units.set_credits(&[(outer, amount(100, 5))]);
     assert_eq!(units.credit(DIRECTORY), Amount::default());
     units.set_credits(&[(inner, amount(50, 9))]);
@@ -102,4 +114,30 @@ fn the_credit_of_a_directory_is_the_least_of_its_quotas() {
     units.change_credit(DIRECTORY, |it| it.minus(amount(10, 1)));
     assert_eq!(units.credit(DIRECTORY), amount(40, 4));
     assert_eq!(units.credit(outer), amount(90, 4));
+}
+
+#[test]
+fn a_group_has_members_in_only_one_set_of_quotas() {
+    let (mut units, now) = (Units::default(), Env::real().now());
+    let (other, second) = (InodeId(2), InodeId(FILE.0 ^ 1));
+    units.add(UNIT, quotas(&[DIRECTORY]), now);
+    units.add(Unit::Directory(other), quotas(&[other]), now);
+    units.add(Unit::of_file(FILE), quotas(&[]), now);
+    units.add_member(FILE, DIRECTORY);
+    units.add_member(second, other);
+    assert!(units.shares_quotas(FILE, DIRECTORY) && !units.shares_quotas(FILE, other));
+    assert!(!units.shares_quotas(second, DIRECTORY) && !units.shares_quotas(second, other));
+    units.remove_member(FILE);
+    assert!(!units.shares_quotas(FILE, DIRECTORY));
+}
+
+#[test]
+fn only_directories_that_the_mount_has_made_in_the_last_minute_count_as_new() {
+    let (mut units, now) = (Units::default(), Env::real().now());
+    for id in (DIRECTORY.0 + 1..).map(InodeId).take(100_000) {
+        units.add_made(id, DIRECTORY, now);
+    }
+    let first = InodeId(DIRECTORY.0 + 1);
+    assert!(units.has_made(first, now) && !units.has_made(DIRECTORY, now));
+    assert!(!units.has_made(first, now + AVOIDED));
 }

@@ -323,7 +323,7 @@ impl LockTable {
 
     /// Like `end_managed`, but only if no program has locks of the file.
     pub(crate) fn end_unused(&self, inode: InodeId) -> Option<OwnerOnFile> {
-        let table = &mut *self.table.lock();
+        let table = &mut *self.table.lock_unless_idle()?;
         let is_used = table.holders_of(inode).next().is_some();
         let is_managed = table.managed.get(&inode).is_some_and(Managed::is_granted);
         (is_managed && !is_used).then(|| table.end_managed(inode))?

@@ -101,6 +101,7 @@ impl Batch {
             shared.files.read_many(ranges),
             Vec::with_capacity(self.reads.len()),
         );
+        let mut left = self.reads.len();
         while batch.next(&mut ended).await {
             let (count, mut bytes, mut copied) = (ended.len(), 0, 0);
             let copy = |(index, read): files::BatchResult| {
@@ -125,11 +126,16 @@ impl Batch {
             }
             drop(self.share.as_mut().map(|share| share.split(count as u64)));
             metrics::copied(Copied::Small, copied);
+            let now = shared.files.env().now();
             metrics::ios(
                 Direction::Read,
-                shared.files.env().now().saturating_duration_since(started),
+                now.saturating_duration_since(started),
                 count,
             );
+            left -= count;
+            if left == 0 {
+                trace::ends_at(now);
+            }
         }
     }
 }

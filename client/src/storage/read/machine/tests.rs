@@ -331,3 +331,22 @@ async fn shards_for_the_memory_of_a_program_share_requests_only_with_each_other(
     }
     assert_eq!([(); 3].map(|()| lanes.take(node).0.len()), [2, 2, 1]);
 }
+
+/// Checks protocol BA3.
+#[tokio::test(start_paused = true)]
+async fn small_parts_on_one_chain_follow_a_choice_and_still_use_all_replicas() {
+    let parts = (0..240).map(|number| (wanted(number % 5, 4096), number + 100));
+    let run = Run::new(Env::seeded(1).now(), parts.collect());
+    let mut by_node = std::collections::BTreeMap::<_, usize>::new();
+    for Attempt { item, ticket, .. } in &run.attempts {
+        let chain = stripe::chain_of(&run.map, &layout(), item.chunk.index).unwrap();
+        assert_eq!((item.chain, item.chain_version), (chain.id, chain.version));
+        assert_eq!(stripe::node_of(&run.map, item.target), Ok(ticket.node));
+        *by_node.entry(ticket.node).or_default() += 1;
+    }
+    let fair = run.attempts.len() / by_node.len();
+    assert!(
+        by_node.len() > 1 && by_node.values().all(|it| it.abs_diff(fair) <= 32),
+        "{by_node:?}"
+    );
+}

@@ -98,16 +98,6 @@ pub(crate) fn functions() -> Result<&'static Functions, Error> {
     let library = Library::open(LIBRARY)?;
     // SAFETY: this name belongs to libibverbs on every distribution.
     let functions = unsafe { Functions::load(&library) }?;
-    // When a process forks, older kernels (before 5.12) can give the pages of a registered region
-    // to the child, and the device then writes to memory that this process does not see any more.
-    // This call prevents that. It fails only if another library of this process has already
-    // registered memory.
-    //
-    // SAFETY: the call has no requirements.
-    let result = unsafe { (functions.fork_init)() };
-    if result != 0 {
-        tracing::debug!(result, "registered memory is not protected against fork");
-    }
     Ok(FUNCTIONS.get_or_init(|| functions))
 }
 

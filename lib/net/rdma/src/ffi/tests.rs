@@ -12,10 +12,10 @@ use super::{
     Channel, Context, DEVICE_WINDOW_TYPE_2A, DEVICE_WINDOW_TYPE_2B, DeviceAttributes,
     LINK_LAYER_ETHERNET, LINK_LAYER_INFINIBAND, OPCODE_BIND, OPCODE_INVALIDATE, OPCODE_READ,
     OPCODE_SEND, OPCODE_SEND_AND_INVALIDATE, OPCODE_SEND_WITH_IMMEDIATE, OPCODE_WRITE,
-    OPCODE_WRITE_WITH_IMMEDIATE, Operations, Path, PortAttributes, QUEUE_PAIR_RELIABLE, QueuePair,
-    QueuePairAttributes, QueuePairOptions, ReceiveRequest, Region, SEND_FENCED, SEND_INLINE,
-    SEND_SIGNALED, SET_ACCESS, SET_INCOMING_READS, SET_MIN_RNR_TIMER, SET_OUTGOING_READS,
-    SET_PARTITION_KEY_INDEX, SET_PATH, SET_PATH_MTU, SET_PEER_NUMBER, SET_PORT,
+    OPCODE_WRITE_WITH_IMMEDIATE, Operations, PORT_NEEDS_GLOBAL_HEADER, Path, PortAttributes,
+    QUEUE_PAIR_RELIABLE, QueuePair, QueuePairAttributes, QueuePairOptions, ReceiveRequest, Region,
+    SEND_FENCED, SEND_INLINE, SEND_SIGNALED, SET_ACCESS, SET_INCOMING_READS, SET_MIN_RNR_TIMER,
+    SET_OUTGOING_READS, SET_PARTITION_KEY_INDEX, SET_PATH, SET_PATH_MTU, SET_PEER_NUMBER, SET_PORT,
     SET_RECEIVE_SEQUENCE, SET_RETRIES, SET_RNR_RETRIES, SET_SEND_SEQUENCE, SET_STATE, SET_TIMEOUT,
     STATE_ERROR, STATE_INIT, STATE_READY_TO_RECEIVE, STATE_READY_TO_SEND, Segment, SendRequest,
     WINDOW_TYPE_2, Window, WorkCompletion,
@@ -91,7 +91,7 @@ fn offsets_of_attributes() -> Vec<Fact> {
         }
         PortAttributes = "ibv_port_attr" {
             state = "state", active_mtu = "active_mtu", gids = "gid_tbl_len", message_bytes_max = "max_msg_sz",
-            lid = "lid", link_layer = "link_layer",
+            lid = "lid", link_layer = "link_layer", flags = "flags",
         }
         Capacity = "ibv_qp_cap" {
             send_requests = "max_send_wr", receive_requests = "max_recv_wr", send_segments = "max_send_sge",
@@ -145,6 +145,7 @@ fn constants() -> Vec<Fact> {
         ("IBV_DEVICE_MEM_WINDOW_TYPE_2B", DEVICE_WINDOW_TYPE_2B),
         ("IBV_LINK_LAYER_INFINIBAND", LINK_LAYER_INFINIBAND.into()),
         ("IBV_LINK_LAYER_ETHERNET", LINK_LAYER_ETHERNET.into()),
+        ("IBV_QPF_GRH_REQUIRED", PORT_NEEDS_GLOBAL_HEADER.into()),
         ("IBV_WC_WITH_IMM", COMPLETION_WITH_IMMEDIATE),
         ("IBV_WC_WITH_INV", COMPLETION_WITH_INVALIDATE),
         ("IBV_ACCESS_LOCAL_WRITE", ACCESS_LOCAL_WRITE),

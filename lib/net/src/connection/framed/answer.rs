@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use common::{
-    buf::{BufPool, ForeignBuf, SharedBuf},
+    buf::{ForeignBuf, SharedBuf},
     env::Instant,
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -24,26 +24,28 @@ use crate::{
     buf::{Push, RemoteBuf},
     config::NetConfig,
     connection::{BulkAccess, ReplyTo, check_reply, unreachable},
-    frame::{self, FLAG_FAILED, HEADER_LENGTH, Header, Kind},
-    transport::{ClientMemory, PushPermit},
+    frame::{self, FLAG_FAILED, Header, Kind, Position},
+    soon::Soon,
+    transport::{ClientMemory, MemoryError, PushPermit},
 };
 
 pub(super) struct FramedBulk {
     pub(super) connections: Arc<Connections>,
-    pub(super) buffers: BufPool,
     pub(super) peer: Arc<Peer>,
     pub(super) request_id: u64,
     pub(super) deadline: Instant,
     pub(super) sources: Vec<SharedBuf>,
     pub(super) destinations: Vec<RemoteBuf>,
+    /// See `FLAG_JOINS_PUSHES`.
+    pub(super) joins_pushes: bool,
     /// The destinations, if this server writes to them directly.
     pub(super) in_memory: Option<Arc<Destinations>>,
 }
 
 #[async_trait]
 impl BulkAccess for FramedBulk {
-    fn source_length(&self, index: usize) -> Option<usize> {
-        self.sources.get(index).map(|source| source.len())
+    fn source(&self, index: usize) -> Option<&SharedBuf> {
+        self.sources.get(index)
     }
 
     fn destination_length(&self, index: usize) -> Option<usize> {
@@ -52,54 +54,55 @@ impl BulkAccess for FramedBulk {
             .map(|buf| buf.length() as usize)
     }
 
-    async fn pull(&self, index: usize) -> Result<SharedBuf, Status> {
-        Ok(self.sources[index].clone())
-    }
-
-    async fn permit_push(&self, bytes: usize) -> Result<PushPermit, Status> {
+    fn permit_push(&self, bytes: usize) -> Soon<'_, Result<PushPermit, Status>> {
         let (connections, share) = (&self.connections, &self.peer.replies);
-        let end = |id| connections.end(id, &CloseReason::HeldUp);
-        let reserved = connections
-            .replies
-            .reserve(share, bytes as u64, self.deadline, end);
-        let Some(reserved) = reserved.await else {
-            let message = format!("{} reads its replies too slowly", self.peer.link.peer);
-            return Err(Status::new(StatusCode::DeadlineExceeded, message));
+        let reserved = match connections.replies.try_reserve(share, bytes as u64) {
+            Some(reserved) => Soon::now(Some(reserved)),
+            None => {
+                let end = |id| connections.end(id, &CloseReason::HeldUp);
+                let replies = &connections.replies;
+                Soon::later(replies.reserve(share, bytes as u64, self.deadline, end))
+            }
         };
-        if !self.peer.link.is_open() {
-            return Err(self.broken(&self.peer.link.closed()));
-        }
-        Ok(PushPermit::new(reserved))
+        reserved.then_map(|reserved| {
+            let Some(reserved) = reserved else {
+                let message = format!("{} reads its replies too slowly", self.peer.link.peer);
+                return Err(Status::new(StatusCode::DeadlineExceeded, message));
+            };
+            if !self.peer.link.is_open() {
+                return Err(self.broken(&self.peer.link.closed()));
+            }
+            Ok(PushPermit::new(reserved.0))
+        })
     }
 
-    async fn push(&self, mut pushes: Vec<Push>, push_permit: PushPermit) -> Result<(), Status> {
+    fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Soon<'_, Result<(), Status>> {
         if let Some((destinations, memory)) = self.in_memory.as_ref().zip(self.peer.memory.as_ref())
         {
-            // A device sends them in order, so the permit goes with the last one.
-            let last = pushes.pop().map(|push| (push, push_permit));
-            let others = pushes.into_iter().map(|push| (push, PushPermit::new(())));
-            for (push, permit) in others.chain(last) {
-                self.write(destinations, &**memory, push, permit).await?;
-            }
-            return Ok(());
+            return Soon::later(async move {
+                for (push, permit) in with_permit(pushes, push_permit) {
+                    self.write(destinations, &**memory, push, permit).await?;
+                }
+                memory.start_writes().map_err(|error| self.failed(error))
+            });
         }
-        // Each push is a frame. They are queued as one, so that they cost one system call.
-        let (mut pushes, mut headers) = (pushes.into_iter(), None);
-        let Some(first) = pushes.next() else {
-            return Ok(());
+        let send = |pushes, permit| match self.frame_of(pushes) {
+            Ok(frame) => self.send(frame.within(permit)),
+            Err(status) => Soon::now(Err(status)),
         };
-        let header = self.header_of(&first)?;
-        let mut payload = Vec::with_capacity(1 + 2 * pushes.len());
-        payload.push(first.data);
-        let bytes = pushes.len() * HEADER_LENGTH;
-        for push in pushes {
-            let headers = headers.get_or_insert_with(|| self.buffers.allocate(bytes));
-            let mut header = headers.split_to(HEADER_LENGTH);
-            header.copy_from_slice(&self.header_of(&push)?.encode());
-            payload.extend([header.freeze(), push.data]);
+        if pushes.len() == 1 || self.can_join(&pushes) {
+            return send(pushes, push_permit);
         }
-        self.send(OutFrame::new(&header, Vec::new(), payload).within(push_permit))
-            .await
+        Soon::later(async move {
+            for (push, permit) in with_permit(pushes, push_permit) {
+                send(vec![push], permit).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn may_lend(&self) -> bool {
+        self.in_memory.is_some()
     }
 
     fn lend(&self, index: usize, offset: usize, length: usize) -> Option<ForeignBuf> {
@@ -139,20 +142,52 @@ impl BulkAccess for FramedBulk {
     }
 }
 
+/// Pushes are sent in order, so the permit goes with the last one.
+fn with_permit(
+    mut pushes: Vec<Push>,
+    permit: PushPermit,
+) -> impl Iterator<Item = (Push, PushPermit)> {
+    let last = pushes.pop().map(|push| (push, permit));
+    let others = pushes.into_iter().map(|push| (push, PushPermit::default()));
+    others.chain(last)
+}
+
 impl FramedBulk {
-    fn header_of(&self, push: &Push) -> Result<Header, Status> {
-        let mut header = Header::new(Kind::Push);
+    /// One frame for all pushes. Needs `can_join`, unless there is only one.
+    fn frame_of(&self, pushes: Vec<Push>) -> Result<OutFrame, Status> {
+        let (mut header, mut table) = (Header::new(Kind::Push), Vec::new());
         header.request_id = self.request_id;
-        // The key of a destination is its position.
-        header.bulk_index = push.destination.0;
-        // No destination is longer than that.
-        header.bulk_offset = u32::try_from(push.offset).unwrap_or(u32::MAX);
-        header.payload_length = push.data.len() as u64;
-        header.check(&self.connections.config).map_err(|error| {
+        header.payload_length = pushes.iter().map(|push| push.data.len() as u64).sum();
+        let refused = |error| {
             let message = format!("push to {}: {error}", self.peer.link.peer);
             Status::new(StatusCode::InvalidArgument, message)
-        })?;
-        Ok(header)
+        };
+        if let [only] = &pushes[..] {
+            // The key of a destination is its position.
+            header.bulk_index = only.destination.0;
+            // No destination is longer than that.
+            header.bulk_offset = u32::try_from(only.offset).unwrap_or(u32::MAX);
+        } else {
+            let entry = |push: &Push| {
+                let key = push.destination.0.into();
+                (Position { key, access_key: 0 }, push.data.len())
+            };
+            table.reserve(pushes.len() * RemoteBuf::ENCODED_LENGTH);
+            frame::append_table(&mut table, pushes.iter().map(entry)).map_err(refused)?;
+            header.source_count = u16::try_from(pushes.len()).unwrap_or(u16::MAX);
+            header.body_checksum = frame::body_checksum(&table);
+        }
+        header.check(&self.connections.config).map_err(refused)?;
+        // `collect` would reuse the memory of the pushes, and make it smaller, which costs more.
+        let mut payload = Vec::with_capacity(pushes.len());
+        payload.extend(pushes.into_iter().map(|push| push.data));
+        Ok(OutFrame::new(&header, table, payload))
+    }
+
+    fn can_join(&self, pushes: &[Push]) -> bool {
+        self.joins_pushes
+            && pushes.len() <= self.destinations.len()
+            && pushes.iter().all(|push| push.offset == 0)
     }
 
     /// Writes to a destination in the memory of the client.
@@ -177,15 +212,18 @@ impl FramedBulk {
             push.data,
             push_permit,
         );
-        written.await.map_err(|error| {
-            self.connections.end(self.peer.id, &error.into());
-            self.broken(&self.peer.link.closed())
-        })
+        written.await.map_err(|error| self.failed(error))
     }
 
-    async fn send(&self, frame: OutFrame) -> Result<(), Status> {
-        let sent = self.peer.link.send(frame).await;
-        sent.map_err(|closed| self.broken(&closed))
+    /// Ends the connection, because the memory of its client cannot be written.
+    fn failed(&self, error: MemoryError) -> Status {
+        self.connections.end(self.peer.id, &error.into());
+        self.broken(&self.peer.link.closed())
+    }
+
+    fn send(&self, frame: OutFrame) -> Soon<'_, Result<(), Status>> {
+        let sent = self.peer.link.send(frame);
+        sent.then_map(|sent| sent.map_err(|closed| self.broken(&closed)))
     }
 
     fn broken(&self, link::Closed(reason): &link::Closed) -> Status {
@@ -208,15 +246,7 @@ pub(super) struct FramedReply {
 }
 
 impl FramedReply {
-    pub(super) async fn send(&self, result: Result<Vec<u8>, Status>) {
-        if let Some(destinations) = &self.in_memory
-            && let Err(error) = destinations
-                .close(&self.peer.link.env, destinations.all())
-                .await
-        {
-            self.peer.link.close(&error.into());
-            return;
-        }
+    fn send(&self, result: Result<Vec<u8>, Status>) -> Soon<'_, ()> {
         let mut header = Header::new(Kind::Reply);
         header.request_id = self.request_id;
         let body = check_reply(&self.config, result).unwrap_or_else(|status| {
@@ -228,24 +258,35 @@ impl FramedReply {
         // The request of this reply is one of those under way.
         let under_way = self.peer.requests_under_way();
         let frame = OutFrame::new(&header, body, Vec::new()).at_once(under_way <= FEW_REQUESTS);
-        if let Err(link::Closed(reason)) = self.peer.link.send(frame).await {
-            tracing::debug!(peer = %self.peer.link.peer, %reason, "a reply was lost");
-        }
+        self.peer.link.send(frame).then_map(|sent| {
+            if let Err(link::Closed(reason)) = sent {
+                tracing::debug!(peer = %self.peer.link.peer, %reason, "a reply was lost");
+            }
+        })
     }
 }
 
-#[async_trait]
 impl ReplyTo for FramedReply {
-    async fn reply(self: Box<Self>, result: Result<Vec<u8>, Status>) {
-        self.send(result).await;
+    fn reply(&mut self, result: Result<Vec<u8>, Status>) -> Soon<'_, ()> {
+        let Some(destinations) = &self.in_memory else {
+            return self.send(result);
+        };
+        Soon::later(async {
+            let link = &self.peer.link;
+            match destinations.close(&link.env, destinations.all()).await {
+                Ok(()) => self.send(result).await,
+                Err(error) => drop(link.close(&error.into())),
+            }
+        })
     }
 
-    async fn end(self: Box<Self>) {
+    fn end(&mut self) -> Soon<'_, ()> {
         // A client whose memory this server accesses holds the buffers of the request until it gets
         // a reply.
-        if self.peer.memory.is_some() {
-            let late = Status::new(StatusCode::DeadlineExceeded, "the reply is late");
-            self.send(Err(late)).await;
+        if self.peer.memory.is_none() {
+            return Soon::now(());
         }
+        let late = Status::new(StatusCode::DeadlineExceeded, "the reply is late");
+        self.reply(Err(late))
     }
 }

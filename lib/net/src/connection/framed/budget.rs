@@ -31,8 +31,9 @@ use common::{
     env::{Env, Instant},
     sync::Mutex,
 };
-use futures::FutureExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
+
+use crate::transport::Permits;
 
 /// How long a connection may hold memory for requests, while others wait for it, and move less than
 /// `SLOWEST_BYTES`.
@@ -100,16 +101,12 @@ impl Share {
 
 /// Memory that is in use. It is given back when this is dropped.
 #[derive(Debug)]
-pub(super) struct Reserved {
-    /// The permits that count only while the server waits for the peer.
-    waiting: Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
-    _whole: OwnedSemaphorePermit,
-}
+pub(super) struct Reserved(pub(super) Permits);
 
 impl Reserved {
-    /// The server no longer waits for the peer.
+    /// The server no longer waits for the peer, so the memory counts only for the whole budget.
     pub(super) fn arrived(&mut self) {
-        self.waiting = None;
+        (self.0[0], self.0[1]) = (None, None);
     }
 }
 
@@ -175,9 +172,8 @@ impl MemoryBudget {
         deadline: Instant,
         end: impl Fn(u64),
     ) -> Option<Reserved> {
-        // Usually there is memory, and then no timer is needed.
-        if let Some(held) = self.acquire(share, bytes).now_or_never() {
-            return held;
+        if let Some(held) = self.try_reserve(share, bytes) {
+            return Some(held);
         }
         let mut taking = pin!(self.acquire(share, bytes));
         loop {
@@ -193,19 +189,39 @@ impl MemoryBudget {
         }
     }
 
+    /// Takes memory if it is free and no other request waits for it.
+    pub(super) fn try_reserve(&self, share: &Share, bytes: u64) -> Option<Reserved> {
+        let mut held = Permits::default();
+        for (place, semaphore, count) in self.limits(share, bytes) {
+            held[place] = Some(semaphore.clone().try_acquire_many_owned(count).ok()?);
+        }
+        Some(Reserved(held))
+    }
+
     async fn acquire(&self, share: &Share, bytes: u64) -> Option<Reserved> {
-        // Always in this order, so that two requests cannot wait for each other.
-        let own = part(&share.own, bytes, share.max).await?;
-        let large = if bytes > u64::from(self.max / 32) {
-            Some(part(&self.large, bytes, self.max - self.max / 4).await?)
-        } else {
-            None
-        };
-        let whole = part(&self.all, bytes, self.max).await?;
-        Some(Reserved {
-            waiting: Some((own, large)),
-            _whole: whole,
-        })
+        let mut held = Permits::default();
+        for (place, semaphore, count) in self.limits(share, bytes) {
+            held[place] = Some(semaphore.clone().acquire_many_owned(count).await.ok()?);
+        }
+        Some(Reserved(held))
+    }
+
+    /// The limits that so many bytes count against, with their places in `Reserved` and the number
+    /// of permits. They are always taken in this order, so that two requests cannot wait for each
+    /// other. A request for more than a limit takes all of it, and so it runs alone.
+    fn limits<'a>(
+        &'a self,
+        share: &'a Share,
+        bytes: u64,
+    ) -> impl Iterator<Item = (usize, &'a Arc<Semaphore>, u32)> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let large = (1, &self.large, bytes.min(self.max - self.max / 4));
+        let limits = [
+            Some((0, &share.own, bytes.min(share.max))),
+            (bytes > self.max / 32).then_some(large),
+            Some((2, &self.all, bytes.min(self.max))),
+        ];
+        limits.into_iter().flatten()
     }
 
     /// The connections that hold memory and have moved nearly nothing during `patience`. Called
@@ -235,12 +251,6 @@ impl MemoryBudget {
         };
         current.into_iter().filter_map(slow).collect()
     }
-}
-
-/// Takes `bytes` permits. A request for more than `max` takes all of them, and so it runs alone.
-async fn part(semaphore: &Arc<Semaphore>, bytes: u64, max: u32) -> Option<OwnedSemaphorePermit> {
-    let permits = u32::try_from(bytes).map_or(max, |bytes| bytes.min(max));
-    semaphore.clone().acquire_many_owned(permits).await.ok()
 }
 
 #[cfg(test)]

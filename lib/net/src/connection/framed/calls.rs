@@ -13,6 +13,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -50,9 +51,18 @@ use crate::{
 /// one is closed when no call on it has a caller any more, which frees the memory.
 const ABANDONED_BYTES_MAX: usize = 64 << 20;
 
+/// The part of a Push for one destination.
+pub(super) struct Part {
+    pub(super) index: usize,
+    pub(super) range: Range<usize>,
+    /// `None` if its bytes are skipped.
+    pub(super) into: Option<Destination>,
+}
+
 /// A call that waits for its reply.
 pub(super) struct Call {
-    destinations: Vec<Slot>,
+    /// Each is `None` while the reader fills it, and after it was given back.
+    destinations: Vec<Option<RegisteredBuf>>,
     /// The destinations, if they are in the memory of a program. Their loans decide until when they
     /// are written.
     program: Vec<ProgramBuf>,
@@ -65,13 +75,8 @@ pub(super) struct Call {
     source_of_program: Option<ProgramBuf>,
     results: Option<mpsc::Sender<RawResults>>,
     done: oneshot::Sender<RawReply>,
-    is_abandoned: bool,
-}
-
-struct Slot {
-    length: usize,
-    /// `None` while the reader fills it, and after it was given back.
-    buf: Option<RegisteredBuf>,
+    /// The bytes that it held when its caller stopped waiting.
+    abandoned: Option<usize>,
 }
 
 impl Call {
@@ -82,19 +87,15 @@ impl Call {
         results: Option<mpsc::Sender<RawResults>>,
     ) -> (Self, oneshot::Receiver<RawReply>) {
         let (done, receiver) = oneshot::channel();
-        let destinations = destinations.into_iter().map(|buf| Slot {
-            length: buf.len(),
-            buf: Some(buf),
-        });
         let call = Self {
-            destinations: destinations.collect(),
+            destinations: destinations.into_iter().map(Some).collect(),
             program,
             is_filled_directly: false,
             sources: Vec::new(),
             source_of_program: None,
             results,
             done,
-            is_abandoned: false,
+            abandoned: None,
         };
         (call, receiver)
     }
@@ -119,7 +120,7 @@ impl Call {
 
     fn bytes(&self) -> usize {
         let sources = self.sources.iter().map(|source| source.len());
-        let destinations = self.destinations.iter().map(|one| one.length);
+        let destinations = self.destinations.iter().flatten().map(|buf| buf.len());
         let program = self
             .program
             .iter()
@@ -128,12 +129,40 @@ impl Call {
         sources.chain(destinations).chain(program).sum()
     }
 
+    /// Gives a part of a push its destination, unless the caller has got that back.
+    fn lend(&mut self, part: &mut Part) -> Result<(), FrameError> {
+        if self.is_filled_directly {
+            let what = "a push for a destination that the server writes to directly";
+            return Err(FrameError::Inconsistent { what });
+        }
+        let (slot, program) = (
+            self.destinations.get_mut(part.index),
+            self.program.get(part.index),
+        );
+        let length = match (&slot, program) {
+            (Some(Some(buf)), _) => buf.len(),
+            (Some(None), _) => return Ok(()),
+            (None, Some(program)) => program.len(),
+            (None, None) => {
+                let what = "a push for a destination that the call does not have";
+                return Err(FrameError::Inconsistent { what });
+            }
+        };
+        if part.range.end > length {
+            let what = "a push leaves its destination";
+            return Err(FrameError::Inconsistent { what });
+        }
+        let buf = slot.and_then(Option::take).map(Destination::Buffer);
+        part.into = buf.or_else(|| program.cloned().map(Destination::Program));
+        Ok(())
+    }
+
     /// Takes the buffers that the server may still access.
     fn take_accessed(&mut self) -> Vec<SharedBuf> {
         let mut buffers = std::mem::take(&mut self.sources);
         if self.is_filled_directly {
             let destinations = self.destinations.iter_mut();
-            let filled = destinations.filter_map(|one| one.buf.take());
+            let filled = destinations.filter_map(Option::take);
             buffers.extend(filled.map(RegisteredBuf::freeze));
         }
         buffers
@@ -141,18 +170,12 @@ impl Call {
 
     /// The destinations of a call that was not sent.
     pub(super) fn into_destinations(self) -> Vec<RegisteredBuf> {
-        self.into_parts().0.into_iter().flatten().collect()
-    }
-
-    /// The destinations that the table owns, and the sender for the reply.
-    fn into_parts(self) -> (Vec<Option<RegisteredBuf>>, oneshot::Sender<RawReply>) {
-        let buffers = self.destinations.into_iter().map(|one| one.buf);
-        (buffers.collect(), self.done)
+        self.destinations.into_iter().flatten().collect()
     }
 
     /// Ends the call.
     fn reply(self, result: Result<Bytes, Status>) {
-        let (destinations, done) = self.into_parts();
+        let (destinations, done) = (self.destinations, self.done);
         // The receiver is gone when the caller no longer waits.
         let _gone = done
             .send(RawReply {
@@ -177,16 +200,14 @@ pub(super) struct Table {
 impl Table {
     fn remove(&mut self, id: u64) -> Option<Call> {
         let call = self.calls.remove(&id)?;
-        if call.is_abandoned {
-            self.abandoned_bytes -= call.bytes();
-        }
+        self.abandoned_bytes -= call.abandoned.unwrap_or(0);
         Some(call)
     }
 
     /// Whether the connection only holds memory that it should not hold any longer.
     fn is_useless(&self) -> bool {
         self.abandoned_bytes > ABANDONED_BYTES_MAX
-            && self.calls.values().all(|call| call.is_abandoned)
+            && self.calls.values().all(|call| call.abandoned.is_some())
     }
 }
 
@@ -222,11 +243,10 @@ impl CallTable {
             let table = table.as_mut()?;
             let call = table.calls.get_mut(&id)?;
             if !is_sent || self.link.withdraw(id) || !call.is_accessed() {
-                return Some(table.remove(id)?.into_parts().0);
+                return Some(table.remove(id)?.destinations);
             }
-            if !call.is_abandoned {
-                call.is_abandoned = true;
-                table.abandoned_bytes += call.bytes();
+            if call.abandoned.is_none() {
+                table.abandoned_bytes += *call.abandoned.insert(call.bytes());
             }
             if table.abandoned_bytes > ABANDONED_BYTES_MAX {
                 self.retired.store(true, Ordering::Release);
@@ -273,50 +293,30 @@ impl CallTable {
         unreachable(format!("{}: {reason}", self.link.peer))
     }
 
-    /// Takes a destination out of the table to read a push into it; `None` when the caller no
-    /// longer waits.
-    pub(super) fn lend(&self, header: &Header) -> Result<Option<Destination>, FrameError> {
+    /// Takes destinations out of the table to read a push into them. A part gets none when the
+    /// caller no longer waits.
+    pub(super) fn lend(&self, id: u64, parts: &mut [Part]) -> Result<(), FrameError> {
         let mut table = self.table.lock();
         let Some(table) = table.as_mut() else {
-            return Ok(None);
+            return Ok(());
         };
         table.unanswered_since = None;
-        let Some(call) = table.calls.get_mut(&header.request_id) else {
-            return Ok(None);
+        let Some(call) = table.calls.get_mut(&id) else {
+            return Ok(());
         };
-        if call.is_filled_directly {
-            let what = "a push for a destination that the server writes to directly";
-            return Err(FrameError::Inconsistent { what });
-        }
-        let slot = call.destinations.get_mut(usize::from(header.bulk_index));
-        let program = call.program.get(usize::from(header.bulk_index));
-        let Some(length) = slot
-            .as_ref()
-            .map(|it| it.length)
-            .or(program.map(ProgramBuf::len))
-        else {
-            let what = "a push for a destination that the call does not have";
-            return Err(FrameError::Inconsistent { what });
-        };
-        let end = u64::from(header.bulk_offset).checked_add(header.payload_length);
-        if end.is_none_or(|end| end > length as u64) {
-            let what = "a push leaves its destination";
-            return Err(FrameError::Inconsistent { what });
-        }
-        let buf = slot.and_then(|it| it.buf.take()).map(Destination::Buffer);
-        Ok(buf.or(program.cloned().map(Destination::Program)))
+        parts.iter_mut().try_for_each(|part| call.lend(part))
     }
 
-    /// Puts a destination back into the table.
-    pub(super) fn give_back(&self, header: &Header, buf: RegisteredBuf) {
+    /// Puts the buffers of these parts back into the table.
+    pub(super) fn give_back(&self, id: u64, parts: &mut [Part]) {
         let mut table = self.table.lock();
-        let call = table
-            .as_mut()
-            .and_then(|table| table.calls.get_mut(&header.request_id));
-        if let Some(call) = call
-            && let Some(destination) = call.destinations.get_mut(usize::from(header.bulk_index))
-        {
-            destination.buf = Some(buf);
+        let Some(call) = table.as_mut().and_then(|table| table.calls.get_mut(&id)) else {
+            return;
+        };
+        for part in parts {
+            if let Some(Destination::Buffer(buf)) = part.into.take() {
+                call.destinations[part.index] = Some(buf);
+            }
         }
     }
 
@@ -335,7 +335,7 @@ impl CallTable {
         for named in table.destinations {
             let index = usize::try_from(named.key()).unwrap_or(usize::MAX);
             let found = call.destinations.get_mut(index);
-            let Some(buf) = found.and_then(|destination| destination.buf.take()) else {
+            let Some(buf) = found.and_then(Option::take) else {
                 let what = "results with a destination that the call does not have";
                 return Err(FrameError::Inconsistent { what });
             };

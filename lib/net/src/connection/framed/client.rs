@@ -11,11 +11,12 @@ use std::{
 
 use async_trait::async_trait;
 use common::{
-    buf::{Destination, ProgramBuf, RegionHandle, RegisteredBuf, SharedBuf, SharedMemory},
+    buf::{ProgramBuf, RegionHandle, RegisteredBuf, SharedBuf, SharedMemory},
     descriptors,
-    env::{Env, Instant},
+    env::{Env, Instant, pin_with},
     trace::TraceId,
 };
+use futures::future::BoxFuture;
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, SemaphorePermit, oneshot},
@@ -29,8 +30,9 @@ use super::{
     CloseReason, Context,
     calls::{Call, CallTable},
     greeting::{self, Greeted},
-    link::{FEW_REQUESTS, Link},
+    link::{Closed, FEW_REQUESTS, Link},
     offer::Offer,
+    push,
     reader::FrameReader,
     writer::OutFrame,
 };
@@ -38,10 +40,11 @@ use crate::{
     config::NetConfig,
     connection::{Connection, OfProgram, Outgoing, RawReply, Route, unreachable},
     frame::{
-        self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FLAG_WATCHED,
-        FrameError, Header, Kind, Lane, Position,
+        self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_JOINS_PUSHES,
+        FLAG_SOURCES_IN_MEMORY, FLAG_WATCHED, FrameError, Header, Kind, Lane, Position,
     },
     protection::Protection,
+    soon::Soon,
     transport::{OwnMemory, tls::NotListed},
 };
 
@@ -69,7 +72,7 @@ pub(crate) async fn connect(
     let protection = context.protection.clone().filter(|_| key.is_some());
     let keyed = protection.map(|protection| (protection.key_count(), protection));
     let stream = open(&context, host).await?;
-    let (offer, again_at) = Offer::choose(&context, host, &stream, memory).await;
+    let (offer, again_at) = Offer::choose(&context, host, lane, &stream, memory).await;
     let mut is_withdrawn = false;
     let greeted = match greet(&context, stream, lane, key, &offer).await {
         Err(reason) if offer.may_cause(&reason) => {
@@ -211,16 +214,7 @@ async fn read_reply(shared: &CallTable, reader: &mut FrameReader) -> Result<(), 
     match header.kind {
         Kind::Reply => shared.complete(&header, body),
         Kind::Results => shared.pass_results(&header, body)?,
-        Kind::Push => match shared.lend(&header)? {
-            Some(Destination::Program(into)) => reader.land(&into, push_range(&header)?).await?,
-            Some(Destination::Buffer(mut buf)) => {
-                // `lend` checked the range, so these fit usize.
-                let range = push_range(&header)?;
-                reader.fill(&mut buf[range]).await?;
-                shared.give_back(&header, buf);
-            }
-            None => reader.skip(header.payload_length).await?,
-        },
+        Kind::Push => push::read(shared, reader, &header, body).await?,
         Kind::Progress => shared.liveness.note(&header, shared.link.progress.bytes()),
         Kind::Goodbye => {
             let reason = String::from_utf8_lossy(&body);
@@ -233,16 +227,6 @@ async fn read_reply(shared: &CallTable, reader: &mut FrameReader) -> Result<(), 
         }
     }
     Ok(())
-}
-
-fn push_range(header: &Header) -> Result<std::ops::Range<usize>, FrameError> {
-    let what = "a push leaves its destination";
-    let start = usize::try_from(header.bulk_offset);
-    let length = usize::try_from(header.payload_length);
-    match (start, length) {
-        (Ok(start), Ok(length)) => Ok(start..start + length),
-        _ => Err(FrameError::Inconsistent { what }),
-    }
 }
 
 struct FramedConnection {
@@ -294,9 +278,8 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-#[async_trait]
-impl Connection for FramedConnection {
-    async fn call(&self, mut request: Outgoing) -> RawReply {
+impl FramedConnection {
+    async fn run_call(&self, mut request: Outgoing) -> RawReply {
         let deadline = request.deadline;
         let destinations = std::mem::take(&mut request.bulk.destinations);
         let results = request.results.take();
@@ -343,8 +326,23 @@ impl Connection for FramedConnection {
         if is_watched {
             self.shared.liveness.called.notify_one();
         }
-        self.exchange(frame.at_once(under_way <= FEW_REQUESTS), receiver, deadline)
-            .await
+        let guard = CallGuard {
+            connection: self,
+            id,
+            is_sent: AtomicBool::new(false),
+        };
+        let sent = self
+            .shared
+            .link
+            .send(frame.at_once(under_way <= FEW_REQUESTS));
+        self.wait_for_reply(guard, sent, receiver, deadline).await
+    }
+}
+
+#[async_trait]
+impl Connection for FramedConnection {
+    fn call(&self, request: Outgoing) -> BoxFuture<'_, RawReply> {
+        pin_with(|| self.run_call(request))
     }
 
     async fn route(&self, program: &OfProgram) -> Option<Route> {
@@ -381,22 +379,17 @@ impl Connection for FramedConnection {
 }
 
 impl FramedConnection {
-    /// Sends the request of a call that is in the table, and waits for its reply.
-    async fn exchange(
+    /// Waits until the request of a call in the table is sent and answered.
+    async fn wait_for_reply(
         &self,
-        frame: OutFrame,
+        guard: CallGuard<'_>,
+        sent: Soon<'_, Result<(), Closed>>,
         receiver: oneshot::Receiver<RawReply>,
         deadline: Instant,
     ) -> RawReply {
-        let guard = CallGuard {
-            connection: self,
-            id: frame.request_id,
-            is_sent: AtomicBool::new(false),
-        };
         let exchange = async {
             // When the link is closed, the receiver gets that error, too.
-            let is_sent = self.shared.link.send(frame).await.is_ok();
-            guard.is_sent.store(is_sent, Ordering::Relaxed);
+            guard.is_sent.store(sent.await.is_ok(), Ordering::Relaxed);
             receiver.await
         };
         let outcome = self.env.timeout_at(deadline, exchange).await;
@@ -554,6 +547,7 @@ fn prepare(
     let are_read_directly = append_table(&mut body, of_sources)?;
     let is_filled_directly = append_table(&mut body, of_destinations)?;
     header.flags = flags
+        | flag(count > 1, FLAG_JOINS_PUSHES)
         | flag(are_read_directly, FLAG_SOURCES_IN_MEMORY)
         | flag(is_filled_directly, FLAG_DESTINATIONS_IN_MEMORY);
     header.body_checksum = frame::body_checksum(&body);

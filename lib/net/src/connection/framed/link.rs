@@ -19,7 +19,7 @@ use common::{
     env::{Env, Task, yield_to_ready_tasks},
     sync::Mutex,
 };
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, TryAcquireError};
 
 use super::{
     CloseReason, Context,
@@ -27,7 +27,10 @@ use super::{
     record_close,
     writer::{OutFrame, Writer},
 };
-use crate::transport::{PushPermit, WriteHalf};
+use crate::{
+    soon::Soon,
+    transport::{PushPermit, WriteHalf},
+};
 
 /// While more requests than this are under way on a connection, their frames are left to the writer
 /// task, which sends several of them in one system call.
@@ -63,9 +66,9 @@ struct LinkState {
     tasks: Vec<Task<()>>,
     queue: VecDeque<OutFrame>,
     /// The writer while the queue is empty.
-    free: Option<Writer>,
+    free: Option<Box<Writer>>,
     /// The writer for the writer task. While both are `None`, its owner writes what is queued.
-    for_task: Option<Writer>,
+    for_task: Option<Box<Writer>>,
 }
 
 impl Link {
@@ -89,36 +92,54 @@ impl Link {
                 closed: None,
                 tasks: Vec::new(),
                 queue: VecDeque::new(),
-                free: Some(Writer::new(socket, progress)),
+                free: Some(Box::new(Writer::new(socket, progress))),
                 for_task: None,
             }),
         }
     }
 
     /// Sends a frame. Waits while the queue is full.
-    pub(super) async fn send(&self, mut frame: OutFrame) -> Result<(), Closed> {
-        let length = frame.payload_length();
-        if length > 0 && frame.permit.is_none() {
-            // A frame above the limit takes all permits, and so is the only one in the queue.
-            let max = self.queue_bytes_max;
-            let wanted = u32::try_from(length).map_or(max, |length| length.min(max));
+    pub(super) fn send(&self, mut frame: OutFrame) -> Soon<'_, Result<(), Closed>> {
+        if self.admit(&mut frame).is_err() {
+            return Soon::later(self.send_later(frame));
+        }
+        self.queue(frame);
+        Soon::now(Ok(()))
+    }
+
+    /// Takes the permits of a frame, if the queue has space for it now.
+    fn admit(&self, frame: &mut OutFrame) -> Result<(), TryAcquireError> {
+        if let Some(wanted) = self.bytes_to_count(frame) {
+            let permit = self.queue_bytes.clone().try_acquire_many_owned(wanted)?;
+            frame.permit = Some(PushPermit::new([Some(permit), None, None]));
+        }
+        // `next_batch` gives it back.
+        self.queue_frames.try_acquire().map(SemaphorePermit::forget)
+    }
+
+    async fn send_later(&self, mut frame: OutFrame) -> Result<(), Closed> {
+        if let Some(wanted) = self.bytes_to_count(&frame) {
             let permit = self.queue_bytes.clone().acquire_many_owned(wanted).await;
-            frame.permit = Some(PushPermit::new(permit.map_err(|_| self.closed())?));
+            let permit = permit.map_err(|_| self.closed())?;
+            frame.permit = Some(PushPermit::new([Some(permit), None, None]));
         }
         let permit = self.queue_frames.acquire().await;
-        // `next_batch` gives it back.
         permit.map_err(|_| self.closed())?.forget();
         self.queue(frame);
         Ok(())
     }
 
+    /// A frame above the limit takes all permits, and so is the only one in the queue.
+    fn bytes_to_count(&self, frame: &OutFrame) -> Option<u32> {
+        let length = frame.permit.is_none().then(|| frame.payload_length());
+        let length = u32::try_from(length.filter(|it| *it > 0)?).unwrap_or(u32::MAX);
+        Some(length.min(self.queue_bytes_max))
+    }
+
     /// Sends a frame without payload, unless the queue is full.
-    pub(super) fn try_send(&self, frame: OutFrame) {
-        match self.queue_frames.try_acquire() {
-            Ok(permit) => {
-                permit.forget();
-                self.queue(frame);
-            }
+    pub(super) fn try_send(&self, mut frame: OutFrame) {
+        match self.admit(&mut frame) {
+            Ok(()) => self.queue(frame),
             Err(_) => {
                 tracing::trace!(peer = %self.peer, "the queue is full; a frame was not sent");
             }
@@ -155,7 +176,7 @@ impl Link {
     }
 
     /// Writes queued frames without waiting.
-    fn write_here(&self, mut writer: Writer) {
+    fn write_here(&self, mut writer: Box<Writer>) {
         for _ in 0..SENDER_BATCHES_MAX {
             let Some(next) = self.next_batch(writer) else {
                 return;
@@ -168,7 +189,7 @@ impl Link {
         self.hand_over(writer);
     }
 
-    fn hand_over(&self, writer: Writer) {
+    fn hand_over(&self, writer: Box<Writer>) {
         let mut state = self.state.lock();
         if state.closed.is_none() {
             state.for_task = Some(writer);
@@ -179,7 +200,7 @@ impl Link {
 
     /// Gives the writer the frames that are queued. Returns `None` when there is nothing to write,
     /// and then the next sender gets the writer.
-    fn next_batch(&self, mut writer: Writer) -> Option<Writer> {
+    fn next_batch(&self, mut writer: Box<Writer>) -> Option<Box<Writer>> {
         let count = {
             let mut state = self.state.lock();
             if state.closed.is_some() {

@@ -14,7 +14,10 @@ use common::{
 use tokio::net::TcpStream;
 
 use super::{CONNECTION_LINES, CloseReason, Context};
-use crate::transport::rdma::{Candidate, Path};
+use crate::{
+    frame::Lane,
+    transport::rdma::{Candidate, Path},
+};
 
 pub(super) enum Offer {
     Nothing,
@@ -55,6 +58,7 @@ impl Offer {
     pub(super) async fn choose(
         context: &Context,
         host: &str,
+        lane: Lane,
         stream: &TcpStream,
         memory: Option<&Arc<SharedMemory>>,
     ) -> (Self, Option<Instant>) {
@@ -65,7 +69,7 @@ impl Offer {
         let rdma = context.rdma.as_ref();
         let rdma = rdma.filter(|rdma| !is_local || rdma.is_used_within_host());
         match (rdma, memory) {
-            (Some(rdma), _) => match rdma.next_candidate(&context.env, host, path).await {
+            (Some(rdma), _) => match rdma.next_candidate(&context.env, host, lane, path).await {
                 Ok(candidate) => (candidate.map_or(Self::Nothing, Self::Rdma), None),
                 Err(again_at) => (Self::Nothing, Some(again_at)),
             },

@@ -6,10 +6,11 @@
 //! are read at once, so that many small frames cost one system call. The part of a payload that was
 //! read ahead is copied, the rest is not.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{future::poll_fn, io::IoSliceMut, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use common::{buf::ProgramBuf, env::Env};
+use smallvec::SmallVec;
 use types::timeouts::PROGRESS_INTERVAL;
 
 use super::{CloseReason, Context, budget::Progress};
@@ -23,6 +24,12 @@ use crate::{
 /// when payloads have 4 KiB.
 const AHEAD: usize = 64 << 10;
 
+/// Enough for a reply with 64 results, and the header and table of the next Push.
+const AHEAD_OF_LONG: usize = 4 << 10;
+
+/// The most buffers that one system call fills. The kernel takes 1,024.
+const BUFFERS_MAX: usize = 512;
+
 /// Payload that is skipped is read in pieces of this size.
 const SKIP_PIECE: usize = 16 << 10;
 
@@ -34,6 +41,8 @@ pub(super) struct FrameReader {
     staged: Vec<u8>,
     start: usize,
     end: usize,
+    /// How much of `staged` the next read uses.
+    ahead: usize,
     /// Counts the bytes that are read.
     pub(super) progress: Arc<Progress>,
 }
@@ -49,6 +58,7 @@ impl FrameReader {
             staged: vec![0; HEADER_LENGTH],
             start: 0,
             end: 0,
+            ahead: HEADER_LENGTH,
         }
     }
 
@@ -58,17 +68,17 @@ impl FrameReader {
     }
 
     pub(super) fn set_lane(&mut self, lane: Lane) {
-        let capacity = match lane {
+        self.ahead = match lane {
             Lane::Calls | Lane::Thread => AHEAD,
             Lane::Bulk => HEADER_LENGTH,
         };
-        self.staged.resize(capacity.max(self.end), 0);
+        self.staged.resize(self.ahead.max(self.end), 0);
     }
 
     /// Reads the next header and checks it against the limits.
     pub(super) async fn header(&mut self) -> Result<Header, CloseReason> {
         if self.start == self.end {
-            (self.start, self.end) = (0, self.socket.read(&mut self.staged).await?);
+            (self.start, self.end) = (0, self.socket.read(&mut self.staged[..self.ahead]).await?);
             if self.end == 0 {
                 return Err(CloseReason::PeerClosed);
             }
@@ -80,7 +90,7 @@ impl FrameReader {
                 self.staged.copy_within(self.start..self.end, 0);
                 (self.start, self.end) = (0, self.end - self.start);
             }
-            let into = &mut self.staged[self.end..];
+            let into = &mut [IoSliceMut::new(&mut self.staged[self.end..])];
             let now = self.env.now();
             let left = whole_by
                 .get_or_insert(now + self.config.stall())
@@ -109,16 +119,60 @@ impl FrameReader {
 
     /// Fills `into` from the stream.
     pub(super) async fn fill(&mut self, into: &mut [u8]) -> Result<(), CloseReason> {
-        let mut filled = into.len().min(self.end - self.start);
-        into[..filled].copy_from_slice(&self.staged[self.start..self.start + filled]);
-        self.start += filled;
-        let stall = self.config.stall();
-        while filled < into.len() {
-            let count = read(&self.env, &mut self.socket, &mut into[filled..], stall).await?;
-            self.progress.moved(count);
-            filled += count;
+        self.fill_all(&mut [IoSliceMut::new(into)]).await
+    }
+
+    /// Fills the buffers from the stream, in their order.
+    pub(super) async fn fill_all(
+        &mut self,
+        mut into: &mut [IoSliceMut<'_>],
+    ) -> Result<(), CloseReason> {
+        while let Some(first) = into.first_mut() {
+            let count = if self.start < self.end || first.is_empty() {
+                self.take_staged(first)
+            } else {
+                self.receive(into).await?
+            };
+            IoSliceMut::advance_slices(&mut into, count);
         }
         Ok(())
+    }
+
+    /// Receives the next bytes for these buffers, and reads ahead behind them. Nothing is staged.
+    async fn receive(&mut self, into: &mut [IoSliceMut<'_>]) -> Result<usize, CloseReason> {
+        let buffers = into.iter_mut().take(BUFFERS_MAX);
+        let mut slices = SmallVec::<_, 2>::from_iter(buffers.map(|it| IoSliceMut::new(it)));
+        let wanted: usize = slices.iter().map(|it| it.len()).sum();
+        if self.ahead > HEADER_LENGTH {
+            slices.push(IoSliceMut::new(&mut self.staged[..self.ahead]));
+        }
+        let count = read(
+            &self.env,
+            &mut self.socket,
+            &mut slices,
+            self.config.stall(),
+        )
+        .await?;
+        self.progress.moved(count);
+        (self.start, self.end) = (0, count.saturating_sub(wanted));
+        Ok(count.min(wanted))
+    }
+
+    /// Notes how long a Push is. If the next one is probably long too, little is read ahead, so
+    /// that it goes into its buffers without a copy.
+    pub(super) fn note_push(&mut self, length: u64) {
+        if self.ahead > HEADER_LENGTH {
+            let is_long = length >= AHEAD as u64 / 2;
+            self.ahead = if is_long { AHEAD_OF_LONG } else { AHEAD };
+        }
+    }
+
+    /// Copies what was read ahead, as far as it fits. Returns the number of bytes.
+    fn take_staged(&mut self, into: &mut [u8]) -> usize {
+        let count = into.len().min(self.end - self.start);
+        into[..count].copy_from_slice(&self.staged[self.start..self.start + count]);
+        self.start += count;
+        count
     }
 
     /// Whether `land` works.
@@ -141,7 +195,7 @@ impl FrameReader {
         let mut stalled = Duration::ZERO;
         while !part.is_empty() {
             let (before, ms) = (part.start, self.config.stall_ms_max);
-            let landing = self.socket.land(into, &mut part);
+            let landing = poll_fn(|context| self.socket.poll_land(context, into, &mut part));
             let landed = self.env.timeout(PROGRESS_INTERVAL, landing).await;
             self.progress.moved(part.start - before);
             stalled += PROGRESS_INTERVAL;
@@ -178,10 +232,11 @@ impl FrameReader {
 async fn read(
     env: &Env,
     socket: &mut Box<dyn ReadHalf>,
-    into: &mut [u8],
+    into: &mut [IoSliceMut<'_>],
     stall: Duration,
 ) -> Result<usize, CloseReason> {
-    match env.timeout(stall, socket.read(into)).await {
+    let reading = poll_fn(|context| socket.poll_read_vectored(context, into));
+    match env.timeout(stall, reading).await {
         Ok(Ok(0)) => Err(CloseReason::Cut),
         Ok(Ok(count)) => Ok(count),
         Ok(Err(error)) => Err(error.into()),

@@ -14,6 +14,7 @@
 use std::{
     io,
     net::SocketAddr,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -52,10 +53,10 @@ use super::{
 use crate::{
     buf::RemoteBuf,
     cluster_mark,
-    connection::{Accept, Arrived, ServeError, Server},
+    connection::{Accept, Arrived, ReplyTo as _, ServeError, Server},
     frame::{
-        BulkTable, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_SOURCES_IN_MEMORY, FrameError,
-        Header, Hello, Kind, Lane,
+        BulkTable, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_JOINS_PUSHES,
+        FLAG_SOURCES_IN_MEMORY, FrameError, Header, Hello, Kind, Lane,
     },
     metrics,
     protection::List,
@@ -460,7 +461,7 @@ impl FrameServer {
             arrived
         };
         let ms = self.context.config.stall_ms_max + header.payload_length / PAYLOAD_BYTES_PER_MS;
-        let receiving = self.receive(&header, peer, reader, reserved.is_some());
+        let receiving = pin!(self.receive(&header, peer, reader, reserved.is_some()));
         let limit = admitted + Duration::from_millis(ms);
         let received = match self.context.env.timeout_at(limit, receiving).await {
             Ok(received) => received?,
@@ -469,7 +470,7 @@ impl FrameServer {
         let (Some(mut memory), Some(mut received)) = (reserved, received) else {
             let message = "too much payload is under way in this server";
             let status = Status::new(StatusCode::Overloaded, message).refused();
-            reply_to.send(Err(status)).await;
+            reply_to.reply(Err(status)).await;
             return Ok(());
         };
         if let Some(reserved) = &mut memory {
@@ -527,7 +528,7 @@ impl FrameServer {
         let (name, identified) = (peer.link.peer.clone(), peer.identified.clone());
         let bulk = FramedBulk {
             connections: self.connections.clone(),
-            buffers: self.buffers.clone(),
+            joins_pushes: header.flags & FLAG_JOINS_PUSHES != 0,
             peer,
             request_id: header.request_id,
             deadline,
@@ -549,7 +550,10 @@ impl FrameServer {
             bulk: Box::new(bulk),
             in_parts: header.flags & FLAG_IN_PARTS != 0,
             reply_to: admitted.reply_to,
-            admission: Box::new(admitted.memory),
+            admission: match admitted.memory {
+                Some(memory) => Box::new(memory),
+                None => Box::new(()),
+            },
         });
     }
 

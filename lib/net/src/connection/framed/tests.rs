@@ -7,6 +7,7 @@ mod link;
 mod liveness;
 mod memory;
 mod peers;
+mod pushes;
 
 use std::{
     net::SocketAddr,
@@ -95,7 +96,7 @@ impl Fixture {
                 let env = env.clone();
                 async move {
                     let length = match incoming.source_length(BulkIndex(0)) {
-                        Some(_) => incoming.pull(BulkIndex(0)).await?.len(),
+                        Some(_) => incoming.pull(BulkIndex(0))?.len(),
                         None => 0,
                     };
                     env.sleep(Duration::from_millis(pause)).await;

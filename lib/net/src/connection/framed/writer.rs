@@ -11,6 +11,7 @@ use common::{
     buf::{ProgramBuf, SharedBuf},
     env::Env,
 };
+use smallvec::SmallVec;
 use tokio::{sync::oneshot, task::coop::consume_budget};
 
 use super::{CloseReason, budget::Progress};
@@ -19,8 +20,12 @@ use crate::{
     transport::{PushPermit, WriteHalf},
 };
 
-/// The most slices in one write: enough for the pushes and the reply of a request with 64 reads.
-const SLICES_MAX: usize = 132;
+/// The most slices in one write: enough for the payload and the replies of two requests with 64
+/// reads.
+const SLICES_MAX: usize = 136;
+
+/// The slices of one write, and one more for the memory of a program.
+type Slices<'a> = SmallVec<IoSlice<'a>, { SLICES_MAX + 1 }>;
 
 /// The most frames that are taken from the queue at once.
 const FRAME_BATCH: usize = 32;
@@ -141,6 +146,9 @@ impl Writer {
 
     /// Adds frames from the queue to the batch. Returns how many.
     pub(super) fn take(&mut self, queue: &mut VecDeque<OutFrame>) -> usize {
+        if queue.is_empty() {
+            return 0;
+        }
         let mut bytes = 0;
         let has_room = |frame: &&OutFrame| {
             let before = bytes;
@@ -165,13 +173,7 @@ impl Writer {
     /// that failed here.
     pub(super) fn write_now(&mut self) -> bool {
         self.progress.begin();
-        loop {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let written = match gather(&self.batch, self.cursor, &mut slices) {
-                (0, None) => break,
-                (count, None) => self.socket.try_write_vectored(&slices[..count]),
-                (count, Some((from, offset))) => self.write_from(&slices[..count], from, offset),
-            };
+        while let Some(written) = self.write_some() {
             match written {
                 Ok(0) => {
                     self.failure = Some(io::ErrorKind::WriteZero.into());
@@ -198,6 +200,16 @@ impl Writer {
         true
     }
 
+    /// Makes one write from the cursor on. `None` at the end of the batch.
+    fn write_some(&self) -> Option<io::Result<usize>> {
+        let mut slices = Slices::new();
+        match gather(&self.batch, self.cursor, &mut slices) {
+            None if slices.is_empty() => None,
+            None => Some(self.socket.try_write_vectored(&slices)),
+            Some((from, offset)) => Some(self.write_from(&slices, from, offset)),
+        }
+    }
+
     /// Writes `before`, and bytes of a program from `offset` on.
     fn write_from(
         &self,
@@ -206,9 +218,9 @@ impl Writer {
         offset: usize,
     ) -> io::Result<usize> {
         let write = |rest: &[u8]| {
-            let mut slices = [IoSlice::new(rest); SLICES_MAX + 1];
-            slices[..before.len()].copy_from_slice(before);
-            self.socket.try_write_vectored(&slices[..=before.len()])
+            let mut slices = Slices::new();
+            slices.extend(before.iter().copied().chain([IoSlice::new(rest)]));
+            self.socket.try_write_vectored(&slices)
         };
         let written = from.load(offset..from.len(), write);
         written.unwrap_or_else(|| write(&ZEROS[..ZEROS.len().min(from.len() - offset)]))
@@ -247,36 +259,34 @@ struct Cursor {
     offset: usize,
 }
 
-/// Fills `slices` with the bytes from `cursor` on. Returns the number of slices, and the memory of
-/// a program that follows them, with the offset of its next byte.
+/// Fills `slices` with the bytes from `cursor` on. Returns the memory of a program that follows
+/// them, with the offset of its next byte.
 fn gather<'a>(
     frames: &'a [OutFrame],
     mut cursor: Cursor,
-    slices: &mut [IoSlice<'a>; SLICES_MAX],
-) -> (usize, Option<(&'a ProgramBuf, usize)>) {
-    let mut count = 0;
+    slices: &mut Slices<'a>,
+) -> Option<(&'a ProgramBuf, usize)> {
     while let Some(frame) = frames.get(cursor.frame) {
         while let Some(part) = frame.part(cursor.part) {
             let rest = &part[cursor.offset..];
             if !rest.is_empty() {
-                if count == SLICES_MAX {
-                    return (count, None);
+                if slices.len() == SLICES_MAX {
+                    return None;
                 }
-                slices[count] = IoSlice::new(rest);
-                count += 1;
+                slices.push(IoSlice::new(rest));
             }
             cursor.part += 1;
             cursor.offset = 0;
         }
         if let Some(program) = frame.program.as_ref().filter(|it| cursor.offset < it.len()) {
-            return (count, Some((program, cursor.offset)));
+            return Some((program, cursor.offset));
         }
         cursor = Cursor {
             frame: cursor.frame + 1,
             ..Cursor::default()
         };
     }
-    (count, None)
+    None
 }
 
 /// The cursor after `written` more bytes.

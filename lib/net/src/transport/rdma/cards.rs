@@ -3,53 +3,37 @@
 //! The TCP connection decides: only the card of its network interface is used, because the others
 //! may belong to GPUs (protocol LK2). If an operator has selected cards, others follow: first those
 //! whose address is most similar to that of the peer, then those of the NUMA node of this thread.
+//! Selected cards also take turns, so that their bandwidths add up (protocol HS12).
 
 use std::{
     cmp::Reverse,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env, fmt, fs,
-    net::IpAddr,
+    net::{IpAddr, Ipv6Addr},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use common::{
-    buf::{BufPool, ProgramBuf, RegionHandle, RegisteredBuf},
     env::{Env, Instant},
     sync::Mutex,
 };
-use rdma::{
-    Access, Context, Gid, GidKind, LinkLayer, MemoryRegion, Port, PortState, ProtectionDomain,
-};
+use rdma::{Gid, GidKind, LinkLayer, Port, PortState};
 
 use super::{
     RdmaError,
     attempts::{ALL_FAILED, Attempts},
+    card::Card,
+    selection::{OFF, SELECTION, Selected, WITHIN_HOST, names_cards},
 };
-use crate::{
-    frame::{RdmaAddress, RdmaClass},
-    metrics,
-};
+use crate::frame::{Lane, RdmaAddress, RdmaClass};
 
-/// Limits RDMA to some devices, for example `mlx5_0,mlx5_1:1:3`: device, port and index of the GID.
-/// `off` disables it, and `within-host` uses it also between processes of this host, for tests.
-const SELECTION: &str = "PENSTOCK_RDMA";
-const WITHIN_HOST: &str = "within-host";
-const OFF: &str = "off";
-
-/// The state and the addresses of ports are read again after this time.
-const PORTS_PERIOD: Duration = Duration::from_secs(5);
-
-/// A card that could not register memory is used again after this time (protocol HS13).
-const FULL_PERIOD: Duration = Duration::from_secs(55);
 /// A client on TCP is named for this long. While it is busy, it connects again sooner.
 const ON_TCP_PERIOD: Duration = Duration::from_secs(150);
 const ON_TCP_MAX: usize = 64;
-/// Unused memory for messages that is kept. It serves 8 connections.
-const MESSAGE_POOL_BYTES: usize = 2 << 20;
 
 /// The number of a protocol in `RdmaAddress`.
 pub(super) fn protocol(kind: GidKind) -> u8 {
@@ -59,9 +43,6 @@ pub(super) fn protocol(kind: GidKind) -> u8 {
         GidKind::RoceV2 => 2,
     }
 }
-
-/// A registered buffer for each message.
-type Messages = (Arc<MemoryRegion>, Vec<RegisteredBuf>);
 
 /// How a process uses RDMA. Clones share the cards, which are opened when they are first needed.
 #[derive(Clone)]
@@ -119,6 +100,8 @@ pub(crate) struct Candidate {
     pub(super) gid: Gid,
     /// See `RdmaAddress::choice`.
     pub(super) choice: u8,
+    /// See `RdmaAddress::rotation`.
+    pub(super) rotation: u8,
     /// `None` at a client, which takes that of the server.
     pub(super) class: Option<RdmaClass>,
 }
@@ -130,6 +113,10 @@ impl fmt::Display for Candidate {
 }
 
 impl Candidate {
+    fn port_name(&self) -> (String, u8) {
+        (self.card.name.clone(), self.port.number)
+    }
+
     fn address(&self) -> CardAddress {
         let Self {
             card, port, gid, ..
@@ -196,6 +183,7 @@ impl Rdma {
         &self,
         env: &Env,
         server: &str,
+        lane: Lane,
         path: Path,
     ) -> Result<Option<Candidate>, Instant> {
         if matches!(self.0.cards.get(), Some(Err(_))) {
@@ -213,8 +201,15 @@ impl Rdma {
         };
         let count = found.len();
         self.0.addresses.store(count, Ordering::Relaxed);
-        let pair = self.0.attempts.lock().next(server, self.pairs(), now)?;
+        let mut attempts = self.0.attempts.lock();
+        let pair = attempts.next(server, self.pairs(), now)?;
+        let mut rotation = 0;
+        if names_cards() {
+            rotation = attempts.rotation(server, lane, env.random_u64(), now);
+            rotate(&mut found, rotation, Candidate::port_name);
+        }
         Ok((count > 0).then(|| Candidate {
+            rotation,
             choice: u8::try_from(pair / count).unwrap_or_default(),
             ..found.swap_remove(pair % count)
         }))
@@ -282,9 +277,16 @@ impl Rdma {
         path: Path,
         client: &RdmaAddress,
     ) -> Result<Candidate, RdmaError> {
-        let found = self
+        let mut found = self
             .0
             .sorted(now, path, client.gid, Some(client.protocol))?;
+        let is_near = |it: &Candidate| share_subnet(it.gid.address, client.gid);
+        let equal = found.chunk_by_mut(|a, b| is_near(a) == is_near(b)).next();
+        rotate(
+            equal.unwrap_or_default(),
+            client.rotation,
+            Candidate::port_name,
+        );
         let none = "this host has no address for the protocol of the client";
         self.0.addresses.store(found.len(), Ordering::Relaxed);
         let chosen = found.iter().cycle().nth(client.choice.into());
@@ -344,6 +346,11 @@ impl Inner {
                         "port {} of {} has no link (`rdma link` shows its state)",
                         port.number, card.name
                     ));
+                } else if port.link_layer == LinkLayer::Unknown && gids.is_empty() {
+                    problems.push(format!(
+                        "{} has no reliable connections, as Amazon's EFA; such cards use TCP",
+                        card.name
+                    ));
                 } else if gids.is_empty() {
                     problems.push(format!(
                         "port {} of {} has no usable GID: give its network interface an IP address, or correct {SELECTION}",
@@ -356,6 +363,7 @@ impl Inner {
                     port: port.clone(),
                     gid,
                     choice: 0,
+                    rotation: 0,
                     class: None,
                 }));
             }
@@ -385,8 +393,7 @@ impl Inner {
             interface.is_some_and(|it| belongs_to_port(&it.name, &device, port))
         };
         let is_on_path = |it: &Candidate| it.gid.ip() == local || has_interface(it);
-        let names_cards = env::var(SELECTION).is_ok_and(|it| !it.is_empty() && it != WITHIN_HOST);
-        if !local.is_loopback() && !names_cards {
+        if !local.is_loopback() && !names_cards() {
             found.retain(is_on_path);
             if found.is_empty() {
                 let why = format!(
@@ -400,6 +407,7 @@ impl Inner {
             let is_other = (gid.ip() != local, !is_on_path(candidate));
             let common = common_bits(gid.address, peer);
             (
+                !share_subnet(gid.address, peer),
                 is_other,
                 Reverse(common),
                 node.is_none() || card.numa_node != node,
@@ -407,6 +415,21 @@ impl Inner {
         });
         Ok(found)
     }
+}
+
+/// Moves the best address of the port whose turn it is to the front.
+fn rotate<T, P: Ord>(addresses: &mut [T], rotation: u8, port_of: impl Fn(&T) -> P) {
+    let mut seen = BTreeSet::new();
+    let firsts = (0..addresses.len()).filter(|&index| seen.insert(port_of(&addresses[index])));
+    if let Some(&index) = Vec::from_iter(firsts).iter().cycle().nth(rotation.into()) {
+        addresses[..=index].rotate_right(1);
+    }
+}
+
+/// Whether two GIDs are probably in one subnet: they do not say how long its prefix is.
+fn share_subnet(a: [u8; 16], b: [u8; 16]) -> bool {
+    let is_ipv4 = Ipv6Addr::from(a).to_ipv4_mapped().is_some();
+    common_bits(a, b) >= if is_ipv4 { 120 } else { 64 }
 }
 
 /// Whether a network interface belongs to this port. `device` is the card's directory in sysfs.
@@ -439,63 +462,6 @@ fn current_numa_node() -> Option<u32> {
         let name = entry.file_name();
         name.to_str()?.strip_prefix("node")?.parse().ok()
     })
-}
-
-/// What `SELECTION` says about a device.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Selected {
-    port: Option<u8>,
-    gid: Option<u8>,
-}
-
-impl Selected {
-    /// What is selected of a device; `None` when it is not used.
-    ///
-    /// # Errors
-    /// When the text is malformed.
-    fn of(device: &str, selection: Option<&str>) -> Result<Option<Self>, rdma::Error> {
-        let is_limited = |text: &&str| !text.is_empty() && *text != WITHIN_HOST;
-        let Some(selection) = selection.filter(is_limited) else {
-            return Ok(Some(Self::default()));
-        };
-        for entry in selection.split(',') {
-            let mut parts = entry.trim().split(':');
-            let is_this = parts.next() == Some(device);
-            let mut number = || parts.next().map(str::parse).transpose();
-            match (number(), number()) {
-                (Ok(port), Ok(gid)) if is_this => return Ok(Some(Self { port, gid })),
-                (Ok(_), Ok(_)) => {}
-                _ => {
-                    return Err(rdma::Error::InvalidOption {
-                        option: SELECTION,
-                        reason: "must be `off`, `within-host` or a list of DEVICE, DEVICE:PORT or DEVICE:PORT:GID",
-                    });
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Whether connections may use an address. Without a selection, these are the addresses that
-    /// routers forward. On InfiniBand, the first GID of a port is enough.
-    fn includes(self, port: &Port, gid: &Gid) -> bool {
-        if self.port.is_some_and(|selected| selected != port.number) {
-            return false;
-        }
-        if let Some(selected) = self.gid {
-            return selected == gid.index;
-        }
-        let is_link_local = match gid.ip() {
-            IpAddr::V4(ip) => ip.is_link_local(),
-            IpAddr::V6(ip) => ip.is_unicast_link_local(),
-        };
-        match port.link_layer {
-            LinkLayer::Ethernet => gid.kind == GidKind::RoceV2 && !is_link_local,
-            LinkLayer::InfiniBand => gid.index == 0,
-            // Such cards have no reliable connections (Amazon's EFA).
-            LinkLayer::Unknown => false,
-        }
-    }
 }
 
 fn open(selection: Option<&str>) -> Result<Vec<Mutex<Arc<Card>>>, rdma::Error> {
@@ -534,174 +500,21 @@ fn open(selection: Option<&str>) -> Result<Vec<Mutex<Arc<Card>>>, rdma::Error> {
     Ok(cards)
 }
 
-/// An open device.
-pub(super) struct Card {
-    /// The number under which memory is registered with it.
-    id: u64,
-    name: String,
-    numa_node: Option<u32>,
-    selected: Selected,
-    pub(super) context: Arc<Context>,
-    pub(super) domain: Arc<ProtectionDomain>,
-    ports: Mutex<Option<(Instant, Vec<Port>)>>,
-    /// The memory for messages. No peer can access it.
-    messages: BufPool,
-    /// It could not register memory. New connections do not use it, because their calls would fail
-    /// or be slow.
-    is_full: AtomicBool,
-    /// When a new connection has first found that.
-    full_since: Mutex<Option<Instant>>,
-    has_failed: AtomicBool,
-}
-
-impl Card {
-    fn open(name: String, numa_node: Option<u32>, selected: Selected) -> Result<Self, rdma::Error> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let context = Context::open(&name)?;
-        Ok(Self {
-            id: NEXT.fetch_add(1, Ordering::Relaxed),
-            name,
-            numa_node,
-            full_since: Mutex::default(),
-            has_failed: AtomicBool::new(false),
-            selected,
-            domain: ProtectionDomain::new(&context)?,
-            context,
-            ports: Mutex::default(),
-            messages: BufPool::new(MESSAGE_POOL_BYTES),
-            is_full: AtomicBool::new(false),
-        })
-    }
-
-    /// Opens a card again that has failed, and lets a full one register memory again in time.
-    fn recover(card: &mut Arc<Self>, now: Instant) -> Result<Arc<Self>, rdma::Error> {
-        if card.has_failed.load(Ordering::Relaxed) || card.context.take_failure() {
-            card.has_failed.store(true, Ordering::Relaxed);
-            card.is_full.store(true, Ordering::Relaxed);
-            *card = Arc::new(Self::open(
-                card.name.clone(),
-                card.numa_node,
-                card.selected,
-            )?);
-            tracing::warn!(
-                device = card.name,
-                "opened an RDMA device again after its failure"
-            );
-        }
-        let mut since = card.full_since.lock();
-        if card.is_full() && now >= *since.get_or_insert(now) + FULL_PERIOD {
-            *since = None;
-            card.is_full.store(false, Ordering::Relaxed);
-        }
-        Ok(card.clone())
-    }
-
-    /// The access to memory for data. Nothing reads it before a later message has arrived.
-    fn data_access() -> Access {
-        Access::LOCAL_WRITE | Access::REMOTE_READ | Access::REMOTE_WRITE | Access::RELAXED_ORDERING
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
-    }
-
-    fn ports(&self, now: Instant) -> Result<Vec<Port>, RdmaError> {
-        let mut known = self.ports.lock();
-        if let Some((since, ports)) = &*known
-            && now.saturating_duration_since(*since) < PORTS_PERIOD
-        {
-            return Ok(ports.clone());
-        }
-        let ports = self.context.ports()?;
-        *known = Some((now, ports.clone()));
-        Ok(ports)
-    }
-
-    /// The registration of memory for calls. Peers can access it.
-    pub(super) fn region(&self, region: &RegionHandle<'_>) -> Result<Arc<MemoryRegion>, RdmaError> {
-        self.register(region, Self::data_access())
-    }
-
-    /// The registration of the memory of a program, which servers may read and write. It is tried
-    /// once for each memory.
-    pub(super) async fn program_region(
-        self: &Arc<Self>,
-        env: &Env,
-        into: &ProgramBuf,
-    ) -> Option<Arc<MemoryRegion>> {
-        if let Some(known) = into.region()?.0.known_registration(self.id) {
-            return Option::clone(&known);
-        }
-        let (card, into) = (self.clone(), into.clone());
-        // Pinning a gigabyte takes a tenth of a second, and waits while the program punches holes.
-        let registered = env.blocking(move || {
-            let (region, _) = into.region()?;
-            let Ok(registered) = region.registration(card.id, |owner| {
-                let access = Self::data_access();
-                metrics::registered();
-                // SAFETY: `owner` keeps the memory mapped, and its bytes may change at any time
-                // anyway.
-                let made = unsafe { MemoryRegion::register(&card.domain, region.start, region.length, access, owner) };
-                let made = made.inspect_err(|error| {
-                    tracing::warn!(device = card.name, %error, "I/Os with the memory of a program are copied");
-                });
-                Ok::<_, std::convert::Infallible>(Arc::new(made.ok()))
-            });
-            Option::clone(&registered)
-        });
-        registered.await
-    }
-
-    /// Buffers of `length` bytes each.
-    pub(super) fn message_buffers(
-        &self,
-        count: usize,
-        length: usize,
-    ) -> Result<Messages, RdmaError> {
-        let mut memory = self.messages.allocate(count * length);
-        let region = self.register(&memory.region(), Access::LOCAL_WRITE)?;
-        Ok((
-            region,
-            (0..count).map(|_| memory.split_to(length)).collect(),
-        ))
-    }
-
-    fn register(
-        &self,
-        region: &RegionHandle<'_>,
-        access: Access,
-    ) -> Result<Arc<MemoryRegion>, RdmaError> {
-        let register = |owner| {
-            metrics::registered();
-            // SAFETY: `owner` keeps the memory allocated. Peers write only to destinations of
-            // calls. Nothing refers to their bytes until the peer has replied or its queue pair was
-            // destroyed (see `queues` and `calls`).
-            unsafe {
-                MemoryRegion::register(&self.domain, region.start, region.length, access, owner)
-            }
-        };
-        let registered = region.registration(self.id, register);
-        Ok(registered.inspect_err(|error| {
-            if !self.is_full.swap(true, Ordering::Relaxed) {
-                tracing::warn!(device = self.name, %error, "new connections use TCP for a minute");
-            }
-        })?)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Checks protocol HS12.
     #[test]
-    fn a_selection_names_devices_ports_and_gids() {
-        let of = |selection| Selected::of("mlx5_1", selection);
-        let selected = |port, gid| Some(Selected { port, gid });
-        assert_eq!(of(None).unwrap(), selected(None, None));
-        assert_eq!(of(Some("mlx5_0, mlx5_1")).unwrap(), selected(None, None));
-        assert_eq!(of(Some("mlx5_1:2:3")).unwrap(), selected(Some(2), Some(3)));
-        assert_eq!(of(Some("mlx5_0:1")).unwrap(), None);
-        assert!(of(Some("mlx5_1:eth0")).is_err());
+    fn ports_take_turns_with_their_best_addresses() {
+        let rotated = |rotation| {
+            let mut addresses = ["a1", "a2", "b1", "c1", "b2"];
+            rotate(&mut addresses, rotation, |it| it.as_bytes()[0]);
+            addresses.join(" ")
+        };
+        let expected = ["a1 a2 b1 c1 b2", "b1 a1 a2 c1 b2", "c1 a1 a2 b1 b2"];
+        assert_eq!([0, 1, 2].map(rotated), expected);
+        assert_eq!([3, 4, 5].map(rotated), expected);
     }
 
     fn port(number: u8, link_layer: LinkLayer) -> Port {
@@ -711,6 +524,7 @@ mod tests {
             active_mtu: rdma::Mtu::Bytes4096,
             link_layer,
             lid: 0,
+            needs_global_header: false,
             message_bytes_max: 1 << 30,
             gids: Vec::new(),
         }

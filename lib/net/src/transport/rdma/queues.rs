@@ -23,6 +23,7 @@ use rdma::{
     Completion, Data, MemoryRegion, Operation, QueuePair, ReceiveRequest, RemoteMemory, Segment,
     SendRequest,
 };
+use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::{
@@ -49,6 +50,8 @@ pub(super) const TRANSFERS: usize = 64;
 /// The length of the send queue, with one entry for `flush`.
 pub(super) const SEND_REQUESTS: usize = SENDS + TRANSFERS + EMPTY_MESSAGES + 1;
 
+/// Small WRITEs wait for each other up to this number. So they never hold all `TRANSFERS`.
+const UNPOSTED_MAX: usize = TRANSFERS / 2;
 /// At least one of this many requests reports its completion, and with it that of the others.
 const UNREPORTED_MAX: u32 = 8;
 /// The memory of a longer WRITE is given back as soon as possible, and not with the reply that
@@ -164,12 +167,23 @@ struct Arrived {
     length: usize,
 }
 
+/// A request that the device does not know yet. Its memory is in `Accessed` already.
+struct Unposted {
+    operation: Operation<'static>,
+    segment: Option<Segment>,
+    signaled: bool,
+}
+
 /// The state of a connection.
 pub(super) struct Queues {
     /// `None` when the connection has ended.
     accessed: Option<Accessed>,
     /// The id of the next request in the send queue.
     next_id: u64,
+    /// The last requests of the send queue.
+    unposted: Vec<Unposted>,
+    /// How many lists of requests the device has got.
+    pub(super) posts: u64,
     /// Requests since the last one that reports its completion.
     unreported: u32,
     /// Whether one of them is a WRITE, whose memory should be given back soon.
@@ -199,6 +213,8 @@ impl Queues {
         Self {
             accessed: Some(accessed),
             next_id: 0,
+            unposted: Vec::new(),
+            posts: 0,
             unreported: 0,
             is_write_unreported: false,
             free,
@@ -212,11 +228,11 @@ impl Queues {
         }
     }
 
-    /// Posts a request. `sent` owns its memory.
-    fn post(
+    /// Adds a request to the send queue. `sent` owns its memory. A small WRITE waits for `post`.
+    fn add(
         &mut self,
-        operation: Operation<'_>,
-        segments: &[Segment],
+        operation: Operation<'static>,
+        segment: Option<Segment>,
         sent: Sent,
     ) -> Result<(), RdmaError> {
         let accessed = self.accessed.as_mut().ok_or(RdmaError::Closed)?;
@@ -231,19 +247,40 @@ impl Queues {
             self.unreported += 1;
             self.is_write_unreported |= matches!(sent, Sent::Write { .. });
         }
-        let request = SendRequest {
-            id: self.next_id,
-            operation,
-            data: Data::Segments(segments),
-            signaled,
-            fenced: false,
-        };
+        let may_wait = matches!(&sent, Sent::Write { data, .. } if data.len() <= SMALL_WRITE);
         self.next_id += 1;
         accessed.sent.push_back(sent);
+        self.unposted.push(Unposted {
+            operation,
+            segment,
+            signaled,
+        });
+        if may_wait && self.unposted.len() < UNPOSTED_MAX {
+            return Ok(());
+        }
+        self.post()
+    }
+
+    /// Gives the device all requests that wait, as one list.
+    pub(super) fn post(&mut self) -> Result<(), RdmaError> {
+        let accessed = self.accessed.as_mut().ok_or(RdmaError::Closed)?;
+        let ids = self.next_id - self.unposted.len() as u64..;
+        let requests = self.unposted.iter().zip(ids).map(|(it, id)| SendRequest {
+            id,
+            operation: it.operation,
+            data: Data::Segments(it.segment.as_slice()),
+            signaled: it.signaled,
+            fenced: false,
+        });
+        let requests: SmallVec<_, 1> = requests.collect();
+        self.posts += u64::from(!requests.is_empty());
         // SAFETY: `accessed.sent` owns the memory and its registration until the request has
         // completed, or until the queue pair was destroyed. Nothing refers to the bytes meanwhile:
         // a `RegisteredBuf` is their only view, and those of a `SharedBuf` never change.
-        Ok(unsafe { accessed.queue_pair.post_send(&[request]) }?)
+        let posted = unsafe { accessed.queue_pair.post_send(&requests) };
+        drop(requests);
+        self.unposted.clear();
+        Ok(posted?)
     }
 
     fn message(&mut self) -> Operation<'static> {
@@ -272,10 +309,10 @@ impl Queues {
             };
             let seal = self.seal.as_mut();
             let whole = seal.map_or(length, |seal| seal.append(&mut buf, length));
-            let segments = [segment(&accessed.messages, buf.region_offset(), whole)?];
+            let segment = segment(&accessed.messages, buf.region_offset(), whole)?;
             let operation = self.message();
             self.credits -= 1;
-            self.post(operation, &segments, Sent::Message(buf))?;
+            self.add(operation, Some(segment), Sent::Message(buf))?;
             sent += length;
         }
         Ok(sent)
@@ -319,10 +356,10 @@ impl Queues {
     pub(super) fn send_empty(&mut self) -> Result<(), RdmaError> {
         let operation = self.message();
         self.empty_messages += 1;
-        self.post(operation, &[], Sent::EmptyMessage)
+        self.add(operation, None, Sent::EmptyMessage)
     }
 
-    /// Starts to write to memory of the peer. What is sent afterwards arrives after the data.
+    /// Queues a write to memory of the peer. What is sent afterwards arrives after the data.
     pub(super) fn write(
         &mut self,
         to: RemoteMemory,
@@ -330,13 +367,13 @@ impl Queues {
         push_permit: Option<PushPermit>,
         held: TransferResources,
     ) -> Result<(), RdmaError> {
-        let segments = [segment(&held.region, data.region_offset(), data.len())?];
+        let segment = segment(&held.region, data.region_offset(), data.len())?;
         let sent = Sent::Write {
             data,
             _push_permit: push_permit,
             _held: held,
         };
-        self.post(Operation::Write(to), &segments, sent)
+        self.add(Operation::Write(to), Some(segment), sent)
     }
 
     /// Starts to read memory of the peer. The receiver gets the buffer when it is filled.
@@ -346,14 +383,14 @@ impl Queues {
         into: RegisteredBuf,
         held: TransferResources,
     ) -> Result<oneshot::Receiver<RegisteredBuf>, RdmaError> {
-        let segments = [segment(&held.region, into.region_offset(), into.len())?];
+        let segment = segment(&held.region, into.region_offset(), into.len())?;
         let (done, receiver) = oneshot::channel();
         let sent = Sent::Read {
             into,
             done,
             _held: held,
         };
-        self.post(Operation::Read(from), &segments, sent)?;
+        self.add(Operation::Read(from), Some(segment), sent)?;
         Ok(receiver)
     }
 

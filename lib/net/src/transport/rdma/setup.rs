@@ -10,10 +10,10 @@ use rdma::{
 
 use super::{
     RdmaError,
+    card::Side,
     cards::{Candidate, protocol},
     queues::{
         Accessed, MESSAGE_BYTES, MESSAGES, Queues, RECEIVES, RetainedBuffers, SEND_REQUESTS, SENDS,
-        TRANSFERS,
     },
     seal::Seal,
     socket::RdmaSocket,
@@ -31,6 +31,7 @@ const ACKNOWLEDGEMENT: u8 = 16;
 /// A queue pair that is not connected. It can already receive messages.
 pub(crate) struct Prepared {
     candidate: Candidate,
+    side: Side,
     completions: Arc<CompletionQueue>,
     accessed: Accessed,
     kept: Arc<RetainedBuffers>,
@@ -43,9 +44,15 @@ pub(crate) struct Prepared {
 impl Prepared {
     /// Makes a queue pair. The peer can access the memory of calls if this is a client. `random`
     /// determines the numbers of packets.
-    pub(crate) fn new(
+    pub(crate) fn new(candidate: Candidate, side: Side, random: u64) -> Result<Self, RdmaError> {
+        Self::with_access(candidate, side, side.remote_access(), random)
+    }
+
+    /// `remote_access` is what the queue pair allows. Some drivers always allow everything.
+    pub(super) fn with_access(
         candidate: Candidate,
-        is_client: bool,
+        side: Side,
+        remote_access: Access,
         random: u64,
     ) -> Result<Self, RdmaError> {
         let card = &candidate.card;
@@ -55,11 +62,6 @@ impl Prepared {
         let vectors = u64::from(card.context.completion_vectors());
         let vector = u32::try_from(random % vectors).unwrap_or(0);
         let completions = CompletionQueue::new(&card.context, sends + receives, vector)?;
-        let remote_access = if is_client {
-            Access::REMOTE_READ | Access::REMOTE_WRITE
-        } else {
-            Access::LOCAL_READ
-        };
         let options = QueuePairOptions {
             port: candidate.port.number,
             send_requests: sends,
@@ -68,13 +70,15 @@ impl Prepared {
             inline_bytes: 0,
             remote_access,
         };
-        let queue_pair = QueuePair::new(&card.domain, &completions, &completions, options)?;
-        let (messages, mut free) = card.message_buffers(SENDS + RECEIVES, MESSAGE_BYTES)?;
+        let queue_pair =
+            QueuePair::new(&card.domain(side).raw, &completions, &completions, options)?;
+        let (messages, mut free) = card.message_buffers(side, SENDS + RECEIVES, MESSAGE_BYTES)?;
         let (mut accessed, kept) = Accessed::new(queue_pair, messages);
         for buf in free.split_off(SENDS) {
             accessed.receive(buf)?;
         }
         Ok(Self {
+            side,
             completions,
             accessed,
             kept,
@@ -101,6 +105,8 @@ impl Prepared {
             mtu: port.active_mtu.code(),
             protocol: protocol(gid.kind),
             choice: self.candidate.choice,
+            rotation: self.candidate.rotation,
+            needs_global_header: port.needs_global_header,
             class: self.candidate.class.unwrap_or_default(),
             reads: self.reads,
             messages: u8::try_from(MESSAGES).unwrap_or(u8::MAX),
@@ -143,6 +149,7 @@ impl Prepared {
             traffic_class: class.traffic_class,
             service_level: class.service_level,
             partition_index,
+            has_global_header: has_global_header(&self.address(), peer),
             // A READ would never end if a peer could forbid all of them.
             outgoing_reads: limits.outgoing_reads.min(peer.reads.max(1)),
             incoming_reads: self.reads,
@@ -153,11 +160,39 @@ impl Prepared {
         let transfer_bytes_max = (port.message_bytes_max as usize).max(MESSAGE_BYTES);
         Ok(RdmaSocket::new(
             card.clone(),
+            self.side,
             self.completions,
             queues,
             self.kept,
-            TRANSFERS,
             transfer_bytes_max,
         ))
+    }
+}
+
+/// Whether the packets between two ports carry their GIDs. A LID is valid in one subnet only.
+fn has_global_header(own: &RdmaAddress, peer: &RdmaAddress) -> bool {
+    own.needs_global_header || peer.needs_global_header || own.gid[..8] != peer.gid[..8]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packets_carry_gids_if_one_port_needs_that_or_the_subnets_differ() {
+        let port = |gid: u128, needs_global_header| RdmaAddress {
+            gid: gid.to_be_bytes(),
+            needs_global_header,
+            ..RdmaAddress::default()
+        };
+        let own = port(1, false);
+        for (peer, expected) in [
+            (port(2, false), false),
+            (port(2, true), true),
+            (port(1 << 64 | 2, false), true),
+        ] {
+            assert_eq!(has_global_header(&own, &peer), expected);
+            assert_eq!(has_global_header(&peer, &own), expected);
+        }
     }
 }

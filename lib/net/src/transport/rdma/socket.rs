@@ -8,6 +8,7 @@
 use std::{
     io::{self, IoSlice},
     sync::Arc,
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -17,7 +18,10 @@ use common::{
     env::Env,
     sync::Mutex,
 };
-use futures::future::{BoxFuture, try_join_all};
+use futures::{
+    future::{BoxFuture, try_join_all},
+    task::AtomicWaker,
+};
 use rdma::{Completion, CompletionQueue, MemoryRegion, RemoteMemory};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -26,8 +30,8 @@ use tokio::{
 
 use super::{
     RdmaError,
-    cards::Card,
-    queues::{Queues, RetainedBuffers, Sent, TransferResources},
+    card::{Card, Side},
+    queues::{Queues, RetainedBuffers, Sent, TRANSFERS, TransferResources},
 };
 use crate::{
     buf::RemoteBuf,
@@ -44,6 +48,7 @@ const COMPLETION_BATCH: usize = 32;
 /// One connection over RDMA, which carries a stream of frames and transfers between buffers.
 pub(crate) struct RdmaSocket {
     card: Arc<Card>,
+    side: Side,
     completions: Arc<CompletionQueue>,
     queues: Mutex<Queues>,
     /// Locked while the queue pair is destroyed.
@@ -53,7 +58,7 @@ pub(crate) struct RdmaSocket {
     transfers: Arc<Semaphore>,
     /// The longest READ or WRITE.
     transfer_bytes_max: usize,
-    readable: Notify,
+    readable: AtomicWaker,
     writable: Notify,
     closing: Notify,
     flushed: Notify,
@@ -62,21 +67,22 @@ pub(crate) struct RdmaSocket {
 impl RdmaSocket {
     pub(super) fn new(
         card: Arc<Card>,
+        side: Side,
         completions: Arc<CompletionQueue>,
         queues: Queues,
         kept: Arc<RetainedBuffers>,
-        transfers: usize,
         transfer_bytes_max: usize,
     ) -> Arc<Self> {
         Arc::new(Self {
             card,
+            side,
             completions,
             queues: Mutex::new(queues),
             destroying: Mutex::default(),
             kept,
-            transfers: Arc::new(Semaphore::new(transfers)),
+            transfers: Arc::new(Semaphore::new(TRANSFERS)),
             transfer_bytes_max,
-            readable: Notify::new(),
+            readable: AtomicWaker::new(),
             writable: Notify::new(),
             closing: Notify::new(),
             flushed: Notify::new(),
@@ -119,16 +125,22 @@ impl RdmaSocket {
                 }
             },
         };
-        tracing::trace!(%reason, "an RDMA connection ends");
+        tracing::trace!(%reason, posts = self.posts(), "an RDMA connection ends");
         self.queues.lock().end.get_or_insert(reason);
         self.wake_all();
         env.blocking(move || self.destroy()).await;
     }
 
+    /// How many lists of requests the card has got.
+    pub(super) fn posts(&self) -> u64 {
+        self.queues.lock().posts
+    }
+
     /// Lets all that wait for the connection see its end.
     fn wake_all(&self) {
         self.transfers.close();
-        for waiting in [&self.readable, &self.writable, &self.closing] {
+        self.readable.wake();
+        for waiting in [&self.writable, &self.closing] {
             waiting.notify_one();
         }
     }
@@ -191,11 +203,10 @@ impl RdmaSocket {
                 let _gone = done.send(into).is_err();
             }
         }
-        let wake = [
-            (is_readable, &self.readable),
-            (is_writable, &self.writable),
-            (is_flushed, &self.flushed),
-        ];
+        if is_readable {
+            self.readable.wake();
+        }
+        let wake = [(is_writable, &self.writable), (is_flushed, &self.flushed)];
         for (_, waiting) in wake.into_iter().filter(|(is_ready, _)| *is_ready) {
             waiting.notify_one();
         }
@@ -259,7 +270,7 @@ impl RdmaSocket {
         try_join_all(sources.iter().map(read)).await
     }
 
-    async fn read_one(
+    pub(super) async fn read_one(
         &self,
         from: RemoteMemory,
         mut rest: RegisteredBuf,
@@ -268,7 +279,7 @@ impl RdmaSocket {
         let (mut parts, mut offset) = (Vec::with_capacity(1), 0);
         while !rest.is_empty() {
             let part = rest.split_to(rest.len().min(self.transfer_bytes_max));
-            let region = self.card.region(&part.region())?;
+            let region = self.card.region(self.side, &part.region())?;
             let held = self.held(region).await?;
             let length = part.len();
             let receiver = {
@@ -301,7 +312,7 @@ impl RdmaSocket {
         while start < data.len() {
             let end = data.len().min(start + self.transfer_bytes_max);
             let part = data.slice(start..end);
-            let region = self.card.region(&part.region())?;
+            let region = self.card.region(self.side, &part.region())?;
             let held = self.held(region).await?;
             let is_last = end == data.len();
             let push_permit = if is_last { push_permit.take() } else { None };
@@ -336,7 +347,10 @@ impl OwnMemory for Arc<RdmaSocket> {
     }
 
     fn position(&self, region: &RegionHandle<'_>, offset: usize) -> Option<Position> {
-        Some(position(&*self.card.region(region).ok()?, offset))
+        Some(position(
+            &*self.card.region(self.side, region).ok()?,
+            offset,
+        ))
     }
 
     async fn lend(&self, env: &Env, into: &ProgramBuf) -> Option<(Position, ShutOut)> {
@@ -383,6 +397,14 @@ impl ClientMemory for Arc<RdmaSocket> {
     ) -> Result<(), MemoryError> {
         Ok(self.write_to(to, offset, data, push_permit).await?)
     }
+
+    fn start_writes(&self) -> Result<(), MemoryError> {
+        let mut queues = self.queues.lock();
+        let posted = queues.post();
+        let posted = self.checked(&mut queues, posted);
+        drop(queues);
+        Ok(posted.map_err(|_| self.end())?)
+    }
 }
 
 fn position(region: &MemoryRegion, offset: usize) -> Position {
@@ -403,15 +425,10 @@ fn memory(buf: RemoteBuf) -> RemoteMemory {
 /// The receiving half of the stream. Messages can still be sent after it was dropped.
 struct Receiver(Arc<RdmaSocket>);
 
-#[async_trait]
 impl ReadHalf for Receiver {
-    async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        loop {
-            if let Some(result) = self.0.try_read(into) {
-                return result;
-            }
-            self.0.readable.notified().await;
-        }
+    fn poll_read(&mut self, context: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.0.readable.register(context.waker());
+        self.0.try_read(into).map_or(Poll::Pending, Poll::Ready)
     }
 }
 

@@ -18,7 +18,8 @@ use types::{
 use super::*;
 use crate::{
     Bulk, Endpoint, NetConfig, RemoteBuf, Router, Transports,
-    transport::{OwnMemory as _, PushPermit, write_all},
+    frame::Lane,
+    transport::{ClientMemory as _, OwnMemory as _, PushPermit, write_all},
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -39,16 +40,16 @@ async fn connected(
     [of_client, of_server]: [Option<Seal>; 2],
 ) -> [Arc<RdmaSocket>; 2] {
     let ends = [addresses[0].ip, addresses[addresses.len() - 1].ip];
-    let prepare = |local, peer, is_client| {
+    let prepare = |local, peer, side| {
         let path = Path { local, peer };
         async move {
-            let candidate = rdma.next_candidate(env, "server", path).await;
+            let candidate = rdma.next_candidate(env, "server", Lane::Calls, path).await;
             let candidate = candidate.unwrap().unwrap();
-            Prepared::new(candidate, is_client, env.random_u64()).unwrap()
+            Prepared::new(candidate, side, env.random_u64()).unwrap()
         }
     };
-    let client = prepare(ends[0], ends[1], true).await;
-    let server = prepare(ends[1], ends[0], false).await;
+    let client = prepare(ends[0], ends[1], Side::Client).await;
+    let server = prepare(ends[1], ends[0], Side::Server).await;
     let addresses = [client.address(), server.address()];
     let sockets = [
         client.connect(&addresses[1], of_client),
@@ -100,7 +101,7 @@ async fn memory_is_used_again_only_when_a_late_write_cannot_reach_it() {
     let write = async |byte: u8| {
         let mut bytes = data.allocate(BYTES);
         bytes.fill(byte);
-        let push_permit = PushPermit::new(());
+        let push_permit = PushPermit::default();
         server
             .write_to(target, 0, bytes.freeze(), push_permit)
             .await
@@ -151,6 +152,79 @@ async fn a_message_without_the_right_hash_ends_the_connection() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA card; the suite `rdma` runs it"]
+async fn small_writes_share_posts_and_arrive_before_a_later_message() {
+    const SMALL: usize = 4096;
+    let env = Env::real();
+    let (rdma, addresses) = cards(&env).await;
+    let [client, server] = connected(&env, &rdma, &addresses, [None, None]).await;
+    let ((mut reader, _writer), (_, writer)) = (client.split(), server.split());
+    let pool = BufPool::new(64 << 20);
+    for (count, posts) in [(1, 1), (20, 1), (64, 2), (250, 8)] {
+        let destination = pool.allocate_zeroed(BYTES);
+        let (target, before) = (remote(&client, &destination), server.posts());
+        for byte in 1..=count {
+            let data = pool.copy_from(&[byte; SMALL]).freeze();
+            let offset = usize::from(byte) * SMALL;
+            let written = server.write_to(target, offset, data, PushPermit::default());
+            written.await.unwrap();
+        }
+        assert!(server.start_writes().is_ok());
+        assert_eq!(server.posts() - before, posts);
+        write_all(&*writer, &[7]).await.unwrap();
+        assert_eq!(reader.read(&mut [0]).await.unwrap(), 1);
+        let mut blocks = (0..=count).zip(destination.chunks(SMALL));
+        assert!(blocks.all(|(byte, block)| block == [byte; SMALL]));
+    }
+}
+
+/// Checks protocol HS14. A storage node is also the client of others, with the same buffers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an RDMA card; the suite `rdma` runs it"]
+async fn no_key_lets_a_client_read_a_server_whose_queue_pair_allows_it() {
+    let env = Env::real();
+    let (rdma, addresses) = cards(&env).await;
+    let pool = BufPool::new(64 << 20);
+    let secret = pool.copy_from(b"secret");
+    let ip = addresses[0].ip;
+    let path = Path {
+        local: ip,
+        peer: ip,
+    };
+    let candidate = rdma.next_candidate(&env, "server", Lane::Calls, path).await;
+    let candidate = candidate.unwrap().unwrap();
+    let (client, server) = (Side::Client, Side::Server);
+    let cases = [
+        (client, client, true),
+        (server, server, false),
+        (server, client, false),
+    ];
+    for (side, registered_by, is_read) in cases {
+        let open = client.remote_access();
+        let [reader, owner] = [client, side].map(|it| {
+            Prepared::with_access(candidate.clone(), it, open, env.random_u64()).unwrap()
+        });
+        let addresses = [reader.address(), owner.address()];
+        let _owner = owner.connect(&addresses[0], None).unwrap();
+        let reader = reader.connect(&addresses[1], None).unwrap();
+        let run = reader
+            .clone()
+            .run(env.clone(), Box::pin(std::future::pending()));
+        drop(env.spawn("rdma", run));
+        let region = candidate
+            .card
+            .region(registered_by, &secret.region())
+            .unwrap();
+        let from = region.remote().at(secret.region_offset() as u64);
+        let read = reader.read_one(from, pool.allocate(secret.len())).await;
+        assert_eq!(
+            read.ok().map(|it| it.to_vec()),
+            is_read.then(|| secret.to_vec())
+        );
+    }
+}
+
 enum Length {}
 
 /// Pulls its source and returns its length.
@@ -186,9 +260,8 @@ async fn calls_fail_while_the_link_is_down_and_then_use_rdma_again() {
         };
         Endpoint::new(&env, transports, buffers, config)
     };
-    let router = Router::new().on::<Length, _>(async |(), (), incoming| {
-        Ok(incoming.pull(BulkIndex(0)).await?.len() as u64)
-    });
+    let router = Router::new()
+        .on::<Length, _>(async |(), (), incoming| Ok(incoming.pull(BulkIndex(0))?.len() as u64));
     let (server, client) = (endpoint(), endpoint());
     let served = server.serve("10.0.0.2:0", Arc::new(router), shutdown.signal());
     let address = served.await.unwrap().address();

@@ -15,6 +15,7 @@ use std::{
         unix::net::{SocketAddr, UnixListener as BlockingListener, UnixStream as BlockingStream},
     },
     sync::Arc,
+    task::{Context, Poll, ready},
 };
 
 use async_trait::async_trait;
@@ -157,18 +158,18 @@ impl LocalSocket {
         Ok(Self(stream))
     }
 
-    pub(crate) async fn read(&self, into: &mut [u8]) -> io::Result<usize> {
+    fn poll_read(&self, context: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
-            let mut ready = self.0.readable().await?;
+            let mut ready = ready!(self.0.poll_read_ready(context))?;
             let read = ready.try_io(|socket| socket.get_ref().read(into));
             match read {
                 Ok(Ok(count)) if count > 0 && count < into.len() => {
                     // There was no more, so the next bytes are announced again.
                     ready.clear_ready();
-                    return Ok(count);
+                    return Poll::Ready(Ok(count));
                 }
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(read) => return read,
+                Ok(read) => return Poll::Ready(read),
                 Err(_would_block) => {}
             }
         }
@@ -231,10 +232,9 @@ impl LocalSocket {
 
 struct Receiver(Arc<LocalSocket>);
 
-#[async_trait]
 impl ReadHalf for Receiver {
-    async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.read(into).await
+    fn poll_read(&mut self, context: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.0.poll_read(context, into)
     }
 }
 

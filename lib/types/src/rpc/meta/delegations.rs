@@ -1,5 +1,7 @@
 //! The write-back log of a mount, and its delegations (protocol DG1 to DG21).
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -190,8 +192,8 @@ pub struct WriteBackReply {
     pub committed: u64,
     /// Why the epoch has ended, if it has. No further entry is committed then.
     pub ended: Option<String>,
-    /// The units that `Acquire` entries of the batch have got, each with the tops of its quotas.
-    pub acquired: Vec<(Unit, Vec<InodeId>)>,
+    /// The units that `Acquire` entries of the batch have got.
+    pub acquired: Vec<(Unit, UnitQuotas)>,
     /// The ids that `Reserve` entries of the batch have got, each with the number of its entry.
     pub reserved: Vec<(u64, ReservedIds)>,
     /// How much the mount may add to these quotas before it asks again (protocol DG14).
@@ -201,6 +203,15 @@ pub struct WriteBackReply {
     pub must_pause: bool,
     /// The time of the server, in nanoseconds since 1970.
     pub now_ns: u64,
+}
+
+/// The quotas of a delegated unit (protocol DG4).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitQuotas {
+    /// The tops of the quotas of a directory, or of `members`.
+    pub tops: Vec<InodeId>,
+    /// Inodes of a group that count for exactly these quotas, and have no name outside of them.
+    pub members: BTreeSet<InodeId>,
 }
 
 /// The unused ids of a group, which are used in rising order (protocol DG13).

@@ -53,7 +53,8 @@ pub(super) struct Operation {
     file_slot: Option<Slot>,
     region_slot: Option<Slot>,
     kind: Kind,
-    _permit: OwnedSemaphorePermit,
+    /// That of a read is in its `ReadResults`.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Whether a write is durable when it completes.
@@ -74,32 +75,38 @@ impl Durable {
 
 /// The results of reads that were submitted together. They are sent when the last read has dropped
 /// this.
-pub(super) struct ReadResults(
-    Mutex<Vec<ReadResult>>,
-    Option<oneshot::Sender<Vec<ReadResult>>>,
-);
+pub(super) struct ReadResults {
+    results: Mutex<Vec<ReadResult>>,
+    sender: Option<oneshot::Sender<Vec<ReadResult>>>,
+    _permits: OwnedSemaphorePermit,
+}
 
 impl ReadResults {
-    pub(super) fn new(count: usize) -> (Arc<Self>, oneshot::Receiver<Vec<ReadResult>>) {
+    /// For one read for each permit.
+    pub(super) fn new(
+        permits: OwnedSemaphorePermit,
+    ) -> (Arc<Self>, oneshot::Receiver<Vec<ReadResult>>) {
         // A read gets no result if the ring fails. An error without a message needs no allocation.
-        let results = (0..count).map(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        let results = (0..permits.num_permits()).map(|_| Err(io::ErrorKind::BrokenPipe.into()));
         let (sender, receiver) = oneshot::channel();
-        (
-            Arc::new(Self(Mutex::new(results.collect()), Some(sender))),
-            receiver,
-        )
+        let results = Self {
+            results: Mutex::new(results.collect()),
+            sender: Some(sender),
+            _permits: permits,
+        };
+        (Arc::new(results), receiver)
     }
 
     pub(super) fn set(&self, index: usize, result: ReadResult) {
-        self.0.lock()[index] = result;
+        self.results.lock()[index] = result;
     }
 }
 
 impl Drop for ReadResults {
     fn drop(&mut self) {
-        if let Some(sender) = self.1.take() {
+        if let Some(sender) = self.sender.take() {
             // The caller may have been cancelled.
-            drop(sender.send(std::mem::take(&mut *self.0.lock())));
+            drop(sender.send(std::mem::take(self.results.get_mut())));
         }
     }
 }
@@ -117,13 +124,12 @@ impl Operation {
         read: DeviceRead,
         results: Arc<ReadResults>,
         index: usize,
-        permit: OwnedSemaphorePermit,
     ) -> Self {
         Self::new(
             file,
             read.offset,
             Kind::Read(read.into, results, index),
-            permit,
+            None,
         )
     }
 
@@ -135,7 +141,12 @@ impl Operation {
         sender: oneshot::Sender<io::Result<()>>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        Self::new(file, offset, Kind::Write(data, durable, sender), permit)
+        Self::new(
+            file,
+            offset,
+            Kind::Write(data, durable, sender),
+            Some(permit),
+        )
     }
 
     pub(super) fn sync(
@@ -143,10 +154,15 @@ impl Operation {
         sender: oneshot::Sender<io::Result<()>>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        Self::new(file, 0, Kind::Sync(sender), permit)
+        Self::new(file, 0, Kind::Sync(sender), Some(permit))
     }
 
-    fn new(file: Arc<OpenFile>, offset: u64, kind: Kind, permit: OwnedSemaphorePermit) -> Self {
+    fn new(
+        file: Arc<OpenFile>,
+        offset: u64,
+        kind: Kind,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         Self {
             file,
             offset,

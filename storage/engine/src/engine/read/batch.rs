@@ -1,20 +1,22 @@
 //! Many reads with one submission to the device (protocol BA4).
 //!
-//! This is for reads that need nothing but one range of a slot. `Engine::read` does the others.
+//! This is for reads that need nothing but one range of a slot or of the log. `Engine::read` does
+//! the others.
 
-use std::{io, ops::Range};
+use std::{io, ops::Range, sync::Arc};
 
 use common::{
     buf::{ForeignBuf, RegisteredBuf, SharedBuf},
     trace::{self, Subject},
 };
-use types::{checksum::Checksum, version::ChunkVersion};
+use types::{checksum::Checksum, id::TargetId, version::ChunkVersion};
 
-use super::{ChunkKey, Engine, NO_SUMS, ReadVersion, Source, checksum_of_range};
+use super::{ChunkKey, Engine, NO_SUMS, ReadVersion, Run, Source, checksum_of_range, in_log, runs};
 use crate::{
     device::{DeviceRead, ReadResult, ReadTarget},
     error::EngineError,
     group::{BLOCK_BYTES, block_count},
+    log::Segment,
 };
 
 /// Waking a thread costs more than loading the checksums of a chunk from a cache. But loads that
@@ -35,9 +37,11 @@ pub enum Verify {
 pub struct PlannedRead {
     source: Source,
     range: Range<u32>,
+    /// The segment and its block, if the range lies in the log.
+    in_log: Option<(Arc<Segment>, u32)>,
     into: Option<ForeignBuf>,
-    /// Set while its checksums are only in the record store.
-    unloaded: Option<ChunkKey>,
+    /// Its target, while its checksums are only in the record store.
+    unloaded: Option<TargetId>,
 }
 
 impl std::fmt::Debug for PlannedRead {
@@ -86,6 +90,11 @@ impl PlannedRead {
         self.into.is_some()
     }
 
+    fn unloaded_key(&self) -> Option<ChunkKey> {
+        let (target, chunk) = (self.unloaded?, self.source.chunk);
+        Some(ChunkKey { target, chunk })
+    }
+
     fn blocks(&self) -> Range<u32> {
         self.range.start / BLOCK_BYTES..block_count(self.range.end)
     }
@@ -103,14 +112,12 @@ impl PlannedRead {
             if verify == Verify::All {
                 source.verify(blocks.start, buf)?;
             } else {
-                source.verify(
-                    blocks.start,
-                    &buf[..if skipped > 0 { BLOCK_BYTES as usize } else { 0 }],
-                )?;
-                source.verify(
-                    blocks.end - 1,
-                    &buf[if is_cut { last } else { buf.len() }..],
-                )?;
+                if skipped > 0 {
+                    source.verify(blocks.start, &buf[..BLOCK_BYTES as usize])?;
+                }
+                if is_cut {
+                    source.verify(blocks.end - 1, &buf[last..])?;
+                }
             }
         }
         let data = buf.map(|buf| buf.freeze().slice(skipped..skipped + range.len()));
@@ -131,7 +138,7 @@ impl PlannedRead {
 
 impl Engine {
     /// Finds up to `length` bytes of the committed version of a chunk. `None` if they do not exist,
-    /// or if some of them are in the log.
+    /// or if they do not lie in one piece on the device.
     pub fn plan_read(&self, key: ChunkKey, offset: u32, length: u32) -> Option<PlannedRead> {
         self.inner.health.check().ok()?;
         let version = self
@@ -142,31 +149,44 @@ impl Engine {
         let range = offset..offset.saturating_add(length).min(version.head.length);
         version.content.as_ref()?;
         let at_hand = Source::at_hand(key.chunk, version.clone(), &range);
-        let unloaded = at_hand.is_none().then_some(key);
+        let unloaded = at_hand.is_none().then_some(key.target);
         let source = at_hand.unwrap_or_else(|| Source {
             chunk: key.chunk,
             version,
             detail: NO_SUMS.clone(),
         });
-        let read = PlannedRead {
+        if range.is_empty() {
+            return None;
+        }
+        let mut read = PlannedRead {
             source,
             range,
+            in_log: None,
             into: None,
             unloaded,
         };
         let (blocks, detail) = (read.blocks(), &read.source.detail);
-        let is_in_slot = !detail
+        if detail
             .overlay
             .iter()
-            .any(|(block, _)| blocks.contains(block));
-
-        (!read.range.is_empty() && is_in_slot).then_some(read)
+            .any(|(block, _)| blocks.contains(block))
+        {
+            let Ok([(Run::Log { segment, at }, ..)]) = <[_; 1]>::try_from(runs(detail, blocks))
+            else {
+                return None;
+            };
+            read.in_log = Some((segment, at));
+        }
+        Some(read)
     }
 
     /// Loads the checksums that reads lack. `Engine::read` handles those for which it fails.
     async fn load_for(&self, reads: &mut [PlannedRead]) {
-        let mut lacking =
-            Vec::from_iter(reads.iter_mut().filter_map(|it| Some((it.unloaded?, it))));
+        let mut lacking = Vec::from_iter(
+            reads
+                .iter_mut()
+                .filter_map(|it| Some((it.unloaded_key()?, it))),
+        );
         let mut loads = Vec::new();
         for some in lacking.chunks(LOADS_PER_THREAD) {
             loads.push(self.inner.load_sums(some.iter().map(|it| it.0).collect()));
@@ -197,7 +217,10 @@ impl Engine {
         let own = reads.iter().filter(|read| read.into.is_none());
         let (bytes, mut memory) = (own.map(PlannedRead::bytes_of_blocks).sum(), None);
         let requests = reads.iter_mut().map(|read| {
-            let position = read.source.slot().position();
+            let (file, offset) = match &read.in_log {
+                Some((segment, at)) => in_log(segment, *at),
+                None => read.source.in_slot(read.blocks().start),
+            };
             let into = read.into.take().map_or_else(
                 || {
                     let memory = memory.get_or_insert_with(|| self.inner.buffers.allocate(bytes));
@@ -205,13 +228,7 @@ impl Engine {
                 },
                 ReadTarget::Foreign,
             );
-            let offset =
-                position.offset() + u64::from(read.blocks().start) * u64::from(BLOCK_BYTES);
-            DeviceRead {
-                file: position.group.into(),
-                offset,
-                into,
-            }
+            DeviceRead { file, offset, into }
         });
         let requests: Vec<_> = requests.collect();
         let results: Vec<ReadResult> = match self.inner.slots.device().read_all(requests).await {

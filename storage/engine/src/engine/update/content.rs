@@ -19,7 +19,7 @@ use super::{
 use crate::{
     blocks::{
         Blocks, Locations, Patch,
-        checksums::{of_blocks, of_whole, replace_block},
+        checksums::{Hashed, of_blocks, of_whole, replace_block, replace_end},
     },
     chunk_meta::{Content, Detail, Logged},
     engine::{Inner, UpdateRequest},
@@ -290,16 +290,17 @@ impl Inner {
         };
         let slot = self.allocate(class, purpose).await?;
         let mut _permit = None;
-        let image = match &request.payload {
-            Some(payload) if shape.payload == Some(0..shape.length) => {
-                self.payload_image(request, payload, shape)?
-            }
+        let (checksum, image) = match &request.payload {
+            Some(payload) if shape.payload == Some(0..shape.length) => (
+                request.payload_checksum,
+                self.payload_image(request, payload, shape)?,
+            ),
             _ => {
                 _permit = self.build_permits(shape.length).await;
-                self.merge(request, old, shape).await?
+                let image = self.merge(request, old, shape).await?;
+                (of_whole(&image.sums, shape.length), image)
             }
         };
-        let checksum = of_whole(&image.sums, shape.length);
         let position = StoredPosition::of(slot.position());
         let sums = checksums_to(&image.sums);
         if round_up(shape.length) <= self.small_update_bytes {
@@ -374,14 +375,11 @@ impl Inner {
         payload: &SharedBuf,
         shape: &Shape,
     ) -> Result<Image, EngineError> {
-        let length = length_of(payload);
-        let sums: Vec<Checksum> = match &shape.hashed {
-            Some(hashed) => hashed.blocks().to_vec(),
-            None => of_blocks(payload).collect(),
-        };
-        if of_whole(&sums, length) != request.payload_checksum {
+        let hashed = (shape.hashed.clone()).unwrap_or_else(|| Hashed::new(payload.clone()));
+        if hashed.whole() != request.payload_checksum {
             return Err(payload_mismatch(request));
         }
+        let (length, sums) = (length_of(payload), hashed.blocks().to_vec());
         let aligned = payload
             .as_ptr()
             .addr()
@@ -498,6 +496,18 @@ fn patched(
             let end = ((block + 1) * BLOCK_BYTES).min(length);
             replace_block(whole, old.sums[block as usize], new, length - end)
         })
+    } else if let Some(first) = patches.first().map(|it| it.first)
+        && length > base.source.length()
+        && first == base.source.length() / BLOCK_BYTES
+    {
+        // The blocks before the first patch are the same, so only the others are combined.
+        let (start, sums) = (first * BLOCK_BYTES, &detail.sums[first as usize..]);
+        let old_rest = old.sums.get(first as usize).copied().unwrap_or_default();
+        let rests = [
+            (old_rest, base.source.length() - start),
+            (of_whole(sums, length - start), length - start),
+        ];
+        replace_end(base.checksum, rests)
     } else {
         of_whole(&detail.sums, length)
     };

@@ -57,6 +57,12 @@ impl Shape {
                 exists: false,
                 ..plain(0)
             },
+            Change::Update(Update::Scatter { .. }) => {
+                return Err(EngineError::InvalidRequest {
+                    chunk: request.key.chunk,
+                    reason: "the head makes a write of scattered ranges",
+                });
+            }
             Change::Replace { length } => Self {
                 kept: 0,
                 payload: (length > 0).then_some(0..length),

@@ -194,7 +194,11 @@ impl Program {
     }
 
     /// Follows no symlink.
-    async fn find(&self, user: &Identity, path: &str) -> Result<(InodeId, FileKind), Status> {
+    pub(super) async fn find(
+        &self,
+        user: &Identity,
+        path: &str,
+    ) -> Result<(InodeId, FileKind), Status> {
         let mut found = (self.top, FileKind::Directory);
         for name in path.split('/').skip(1) {
             check_directory(found.1)?;

@@ -6,11 +6,16 @@
 use std::{path::Path, time::Duration};
 
 use files::errno;
-use types::{limit::Amount, rpc::meta::FilesetChange, status::StatusCode, user::Identity};
+use types::{
+    limit::Amount,
+    rpc::meta::{FilesetChange, RenameMode},
+    status::StatusCode,
+    user::Identity,
+};
 
 use super::{
-    Cluster, Setup, Verdict, below, ensure,
-    program::{Call, NameCall, Program},
+    Cluster, PUBLIC, SECOND, Setup, Verdict, below, ensure,
+    program::{Call, Content, InodeCall, NameCall, Program},
     random::Generator,
     run_in_cluster,
     trees::{self, LARGE_QUOTA},
@@ -37,6 +42,12 @@ const FREE: [Amount; ROUNDS] = [
         files: 24,
     },
 ];
+/// Directories with quotas of their own, and the content of their files.
+const BORDERS: [&str; 2] = ["/one", "/other"];
+const SMALL: Content = Content {
+    length: 100,
+    pattern: 0,
+};
 
 /// What happens besides the calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +73,8 @@ enum Step {
     ListTrash,
     /// Sets the quota so that this much is free.
     Limit(Amount),
+    /// Gives a directory a large quota of its own.
+    Border(&'static str),
 }
 
 /// The steps, each with the lines of its result.
@@ -80,6 +93,9 @@ async fn judge(cluster: &Cluster, variant: Variant) -> Verdict {
         generator: Generator::new(cluster.env()),
         script: Script::new(),
     };
+    if variant == Variant::Quota {
+        Box::pin(recorder.cross_borders()).await?;
+    }
     for round in 0..ROUNDS {
         Box::pin(recorder.round(variant, round)).await?;
     }
@@ -128,6 +144,40 @@ struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
+    /// Links and renames a few files between two quotas and their parent. A link from one quota
+    /// into the other one fails, so the mount must know where the names of a file are.
+    async fn cross_borders(&mut self) -> Verdict {
+        let env = self.twin.cluster.env().clone();
+        let mut files = Vec::new();
+        for name in BORDERS {
+            let mkdir = Call::Name(name.to_owned(), NameCall::Mkdir(PUBLIC));
+            self.record(Step::Call(0, mkdir)).await?;
+            self.record(Step::Border(name)).await?;
+        }
+        self.record(Step::Limit(LARGE_QUOTA)).await?;
+        for index in 0..CALLS_PER_ROUND {
+            let directory = [BORDERS[0], BORDERS[0], BORDERS[1], ""][below(&env, 4)];
+            let new = format!("{directory}/f{index}");
+            let old = files.iter().rev().nth(below(&env, 3)).cloned();
+            let call = match (old, below(&env, 16)) {
+                (None, _) | (_, 0..3) => Call::Name(new.clone(), NameCall::Put(PUBLIC, SMALL)),
+                (_, 3) => Call::Pause(2 * SECOND),
+                (_, 4..7) => Call::Inode(directory.to_owned(), InodeCall::List),
+                (Some(old), 7..10) => {
+                    Call::Name(old, NameCall::Rename(new.clone(), RenameMode::NoReplace))
+                }
+                (Some(old), _) => Call::Name(new.clone(), NameCall::Link(old)),
+            };
+            let adds_name = matches!(call, Call::Name(..));
+            self.record(Step::Call(0, call)).await?;
+            let (_, result) = self.script.last().expect("it has a step");
+            if adds_name && !result[0].starts_with("errno") {
+                files.push(new);
+            }
+        }
+        Ok(())
+    }
+
     async fn round(&mut self, variant: Variant, round: usize) -> Verdict {
         let env = self.twin.cluster.env().clone();
         if variant == Variant::Quota {
@@ -259,6 +309,11 @@ impl<'a> Twin<'a> {
                 Box::pin(listing).await?;
                 paths.sort();
                 paths
+            }
+            Step::Border(path) => {
+                let (directory, _) = self.program.find(&Identity::root(), path).await?;
+                trees::set_quota(operator, directory, LARGE_QUOTA).await?;
+                Vec::new()
             }
             Step::Limit(free) => {
                 self.program.close_all().await?;

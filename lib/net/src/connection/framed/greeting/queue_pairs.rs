@@ -19,7 +19,7 @@ use crate::{
     frame::{FrameError, Hello, Lane, RdmaAddress},
     transport::{
         ClientMemory, OwnMemory, WriteHalf,
-        rdma::{Candidate, Path, Prepared, RdmaError, RdmaSocket, Seal},
+        rdma::{Candidate, Path, Prepared, RdmaError, RdmaSocket, Seal, Side},
         write_all,
     },
 };
@@ -39,7 +39,7 @@ pub(super) async fn greet_server(
 ) -> Result<Greeted<Box<dyn OwnMemory>>, CloseReason> {
     let peer = begun.peer;
     let (own, random) = (candidate.to_string(), context.env.random_u64());
-    let prepare = move || Prepared::new(candidate, true, random);
+    let prepare = move || Prepared::new(candidate, Side::Client, random);
     let prepared = context.env.blocking(prepare).await?;
     let hello = Hello {
         rdma: Some(prepared.address()),
@@ -86,7 +86,7 @@ pub(super) async fn answer(
     let connect = move || {
         let candidate = rdma.answer(now, path, &client)?;
         let own = candidate.to_string();
-        let prepared = Prepared::new(candidate, false, random)?;
+        let prepared = Prepared::new(candidate, Side::Server, random)?;
         let address = prepared.address();
         Ok((prepared.connect(&client, seal)?, address, own))
     };

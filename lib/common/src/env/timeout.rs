@@ -1,0 +1,128 @@
+//! Time limits that get a timer only when their work has to wait. Most work ends in its first poll.
+
+use std::{
+    mem,
+    pin::{Pin, pin},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use tokio::{task::coop::unconstrained, time::Sleep};
+
+use super::{Elapsed, Instant, coarse_timer::Listed, io_threads};
+use crate::counts::Count;
+
+/// When work has to end, on the clock of the runtime.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Limit {
+    At(Instant),
+    /// This long after it has first had to wait.
+    After(Duration),
+}
+
+pin_project_lite::pin_project! {
+    /// The result of `Env::timeout` and `Env::timeout_at`.
+    #[derive(Debug)]
+    #[must_use = "futures do nothing unless they are polled"]
+    pub struct Timeout<F> {
+        #[pin]
+        work: F,
+        #[pin]
+        timer: Option<Sleep>,
+        // Instead of the timer, until the next tick.
+        listed: Option<Listed>,
+        may_be_listed: bool,
+        limit: Limit,
+    }
+}
+
+impl<F> Timeout<F> {
+    pub(super) fn new(limit: Limit, may_be_listed: bool, work: F) -> Self {
+        Self {
+            work,
+            timer: None,
+            listed: None,
+            may_be_listed,
+            limit,
+        }
+    }
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        if let Poll::Ready(result) = this.work.poll(context) {
+            return Poll::Ready(Ok(result));
+        }
+        let (deadline, may_be_listed) = (this.limit.deadline(), mem::take(this.may_be_listed));
+        poll_timer(this.timer, this.listed, may_be_listed, deadline, context).map(|()| Err(Elapsed))
+    }
+}
+
+impl Limit {
+    /// To be called when the work has to wait.
+    fn deadline(&mut self) -> Instant {
+        /// Longer limits would overflow the clock.
+        const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
+        let deadline = match *self {
+            Self::At(deadline) => deadline,
+            Self::After(duration) => {
+                Count::ClockReadings.add();
+                Instant::now() + duration.min(FOREVER)
+            }
+        };
+        *self = Self::At(deadline);
+        deadline
+    }
+}
+
+fn poll_timer(
+    mut timer: Pin<&mut Option<Sleep>>,
+    listed: &mut Option<Listed>,
+    may_be_listed: bool,
+    deadline: Instant,
+    context: &mut Context<'_>,
+) -> Poll<()> {
+    if may_be_listed {
+        let waker = context.waker();
+        *listed = io_threads::with_this(|this| this.deadlines.lock().list(deadline, waker))
+            .unwrap_or_else(|| Listed::new(deadline, waker));
+    } else {
+        listed.take_if(|it| !it.waits(context.waker()));
+    }
+    if listed.is_some() {
+        return Poll::Pending;
+    }
+    if timer.is_none() {
+        timer.set(Some(tokio::time::sleep_until(deadline)));
+    }
+    // Work that uses up the budget of its task in each poll must end in time too.
+    pin!(unconstrained(timer.as_pin_mut().expect("it was just set"))).poll(context)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::env::Env;
+
+    #[test]
+    fn work_that_ends_at_once_needs_no_runtime_and_so_no_timer() {
+        let limited = Env::real().timeout(Duration::ZERO, async { 7 });
+        assert_eq!(limited.now_or_never(), Some(Ok(7)));
+    }
+
+    #[tokio::test]
+    async fn work_that_is_always_ready_for_more_ends_at_its_limit() {
+        let busy = async {
+            loop {
+                tokio::task::coop::consume_budget().await;
+            }
+        };
+        let ended: Result<(), _> = Env::real().timeout(Duration::from_millis(1), busy).await;
+        assert_eq!(ended, Err(Elapsed));
+    }
+}
