@@ -1,4 +1,4 @@
-//! Which crate may depend on which. A new dependency needs a decision record in docs/internals/adr.
+//! Which crate may depend on which. The commit that adds a dependency gives its reason.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,6 @@
 //! Rules for documents.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::{collections::BTreeSet, path::Path};
 
 use tests::binary;
 
@@ -113,41 +110,6 @@ fn cited_rules(text: &str) -> Vec<&str> {
         }
     }
     rules
-}
-
-#[test]
-fn decisions_have_numbers_of_their_own_and_a_status() {
-    let mut numbers: BTreeMap<String, String> = BTreeMap::new();
-    let mut offences = Vec::new();
-    let decisions = documents()
-        .into_iter()
-        .filter(|d| d.path.starts_with("docs/internals/adr"));
-    for decision in decisions {
-        let name = decision
-            .path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
-        if name == "index.md" {
-            continue;
-        }
-        let number: String = name.chars().take_while(char::is_ascii_digit).collect();
-        if number.len() != 4 {
-            offences.push(format!("{name} does not start with four digits"));
-        }
-        if let Some(other) = numbers.insert(number, name.clone()) {
-            offences.push(format!("{name} has the number of {other}"));
-        }
-        if !decision
-            .text
-            .lines()
-            .any(|line| line.starts_with("Status:"))
-        {
-            offences.push(format!("{name} has no line `Status:`"));
-        }
-    }
-    files::expect_none("decision records", &offences);
 }
 
 #[test]
