@@ -1,5 +1,5 @@
 //! The commands that work on FoundationDB with the directory of a stopped metadata server (protocol
-//! FD7 to FD9, ADR 0089). Each can be killed at any point, and repeated.
+//! FD7 to FD9). Each can be killed at any point, and repeated.
 
 mod records;
 

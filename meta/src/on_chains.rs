@@ -1,4 +1,4 @@
-//! The namespace on the chains (protocol NL1 to NL8, ADR 0066): an image and a log, which are files
+//! The namespace on the chains (protocol NL1 to NL8): an image and a log, which are files
 //! without names.
 //!
 //! The embedded store of each server is a cache of them (`caches`). A server first brings it up to

@@ -76,7 +76,7 @@ pub fn queues() -> Vec<KeyRange> {
 const NEIGHBOURS: u64 = 64;
 
 /// The key of a record that belongs to one inode. Groups of neighbours are spread over the key
-/// space (ADR 0015).
+/// space (docs/internals/format/kv.md).
 pub fn inode_key(prefix: [u8; 4], inode: InodeId) -> [u8; 12] {
     let (group, place) = (inode.0 / NEIGHBOURS, inode.0 % NEIGHBOURS);
     let [a, b, c, d, e, f, g, h] = group.to_le_bytes();

@@ -46,7 +46,7 @@ fn all_other_tests_pass_on_foundationdb() {
 #[test]
 fn all_other_tests_pass_on_a_store_that_counts_round_trips() {
     // Each directory of a path needs round trips, and so does each one that a cache evicts as a
-    // part of another one (ADR 0082).
+    // part of another one (protocol TR15).
     run_all_other_tests(
         "counting",
         &[

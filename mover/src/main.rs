@@ -1,5 +1,5 @@
 //! The program `penstock-mover`, which `penstock mover` starts. It is a program of its own, because
-//! its libraries take longer to compile than all others (docs/internals/adr/0043).
+//! its libraries take longer to compile than all others (docs/internals/testing/building.md).
 
 use std::process::ExitCode;
 

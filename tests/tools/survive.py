@@ -27,7 +27,7 @@ def appends(rng, path):
         if rng.random() < 0.01:
             os.close(log)
             log = os.open(path, os.O_WRONLY | os.O_APPEND)
-        # The answer to the first append after a read waits for the page cache (ADR 0059). A death then must not repeat it.
+        # The answer to the first append after a read waits for the page cache (protocol L5). A death then must not repeat it.
         if rng.random() < 0.05:
             assert open(path).read() == "".join(lines), "the log differs"
     os.close(log)

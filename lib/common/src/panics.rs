@@ -2,7 +2,7 @@
 //!
 //! A panic under an exclusive lock ends a server, because the state may be half changed. Any other
 //! panic of a handler fails only its request. Otherwise the retries of that request would end all
-//! servers in turn (ADR 0080).
+//! servers in turn (docs/internals/design/threads.md).
 
 use std::{
     cell::RefCell,

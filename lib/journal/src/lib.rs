@@ -1,4 +1,4 @@
-//! Finds damage in the journals of a fjall database before fjall opens it (protocol DU6, ADR 0058).
+//! Finds damage in the journals of a fjall database before fjall opens it (protocol DU6).
 //!
 //! fjall takes an unreadable entry for the end of a journal and cuts the file there, and its
 //! checksums do not cover the sequence numbers of batches. Both would lose synced changes without

@@ -1,5 +1,5 @@
 //! A server claims its node id before it serves, and ends if another process has it
-//! (protocol M13, M14, ADR 0077).
+//! (protocol M13, M14).
 
 use std::{
     path::{Path, PathBuf},

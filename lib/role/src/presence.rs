@@ -45,7 +45,7 @@ impl Reporter for Presence {
         (heartbeat.routing_version, heartbeat.cluster) = (map.version, map.cluster);
         heartbeat.disks = self.disk.report();
         // While the map names no holder, a leader needs this to tell a replaced process from a new
-        // one (ADR 0077).
+        // one (protocol M13).
         let is_unclaimed = map
             .nodes
             .get(&heartbeat.node)

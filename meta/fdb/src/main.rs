@@ -1,6 +1,6 @@
 //! The program `penstock-meta-fdb`: a metadata server on FoundationDB. `penstock meta` starts it.
 //! It is a program of its own, because it does not start without FoundationDB's client library, and
-//! needs libclang to be built (docs/internals/adr/0011).
+//! needs libclang to be built.
 
 use std::{io::Write as _, process::ExitCode, time::Duration};
 

@@ -1,7 +1,7 @@
 //! A store in a database on other machines, such as FoundationDB. Any number of metadata servers
 //! can share it.
 //!
-//! The transaction is the one of our own stores (`optimistic`, ADR 0011). The `Database` provides
+//! The transaction is the one of our own stores (`optimistic`). The `Database` provides
 //! the version that is read, and checks the commit. A key lives on one team of the database's
 //! servers, so a key that all transactions use would limit any number of metadata servers.
 //! Therefore transactions that begin together form a `round`: they share one snapshot and one

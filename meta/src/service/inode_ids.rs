@@ -1,4 +1,4 @@
-//! Allocates inode ids: 64 bits, never reused (protocol K2, ADR 0014).
+//! Allocates inode ids: 64 bits, never reused (protocol K2).
 //!
 //! An id is block * 2^20 + index. A server gets the number of a block from the manager, which never
 //! gives out a number twice, whatever happens to the store of the namespace. The server hands out

@@ -14,8 +14,8 @@
 //! Several servers may finish one truncate at the same time, and one of them may still be cutting
 //! chunks when the file has its new length and new data. So a server first finds the chunks, then
 //! checks that the intent is still stored, and cuts the chunks only in the version in which it
-//! found them (`Chunks::cut`, ADR 0010). Within one server, a lock keeps requests from doing the
-//! same work.
+//! found them (`Chunks::cut`, protocol L5). Within one server, a lock keeps requests from doing
+//! the same work.
 
 use std::{
     collections::BTreeMap,

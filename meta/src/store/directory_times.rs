@@ -2,9 +2,9 @@
 //! little-endian.
 //!
 //! This time is not part of the inode, and is raised without being read, so that changes in one
-//! directory do not conflict (ADR 0004). If the key exists, it is the directory's mtime, and also
-//! its ctime unless the ctime of the inode is later. utimensat stores the new time in the inode and
-//! clears this key.
+//! directory do not conflict (protocol N1). If the key exists, it is the directory's mtime, and
+//! also its ctime unless the ctime of the inode is later. utimensat stores the new time in the
+//! inode and clears this key.
 
 use kv::{ReadMode, Transaction};
 use types::{

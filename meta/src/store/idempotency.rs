@@ -1,8 +1,8 @@
 //! `ANSW` + client id + channel (big-endian) -> the result of the channel's last change, so that a
 //! retry changes nothing and gets the same result (protocol N2).
 //!
-//! A client has one request under way in each channel, so one result per channel is enough (ADR
-//! 0012). A failure is stored only if another attempt of the request may still be under way.
+//! A client has one request under way in each channel, so one result per channel is enough.
+//! A failure is stored only if another attempt of the request may still be under way.
 
 use std::time::Duration;
 

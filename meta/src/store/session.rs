@@ -108,7 +108,7 @@ pub fn only_writer_among(sessions: &[FileSession]) -> Option<ClientId> {
     first.filter(|first| writers.all(|session| session.client == *first))
 }
 
-/// The sessions of all files whose keys are neighbours of this one (ADR 0015).
+/// The sessions of all files whose keys are neighbours of this one (see `inode_key`).
 pub fn range_of_neighbours(inode: InodeId) -> KeyRange {
     let [shared @ .., _] = inode_key(PREFIX, inode);
     KeyRange::prefix(&shared)

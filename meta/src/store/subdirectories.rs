@@ -3,7 +3,7 @@
 //!
 //! stat(2) shows the number as part of the link count. It is not stored in the inode, and is
 //! changed without being read, so that transactions which create directories in one parent do not
-//! conflict (ADR 0004).
+//! conflict (protocol N1).
 
 use kv::{ReadMode, Transaction};
 use types::{

@@ -1,5 +1,5 @@
-//! Finds out whether the managers' map descends from the one that a storage node has (protocol RM2,
-//! ADR 0054).
+//! Finds out whether the managers' map descends from the one that a storage node has
+//! (protocol RM2).
 //!
 //! It does not if the managers were started from an old copy of their state. Comparing versions is
 //! not enough: such managers declare nodes failed and change chains, and so reach the lost versions

@@ -28,7 +28,7 @@ use super::{
 };
 
 /// The lost managers may have given out this many later versions, from which inode ids are made
-/// (ADR 0014).
+/// (protocol K2).
 const VERSIONS_SKIPPED: u64 = 1_000_000;
 /// The lost managers may have given out this many later versions and ids of chains.
 const CHAINS_SKIPPED: u32 = 64;

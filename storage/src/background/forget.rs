@@ -1,4 +1,4 @@
-//! The head makes its chain forget removed files (protocol GW1, ADR 0087).
+//! The head makes its chain forget removed files (protocol GW1).
 //!
 //! It writes the horizon twice. The first version announces the files, and from then on no new
 //! update of them runs. The second one drops the records of those that have not changed meanwhile.

@@ -1,6 +1,6 @@
-//! A target that has served last compares itself with the others before it reports (protocol DU4,
-//! ADR 0054). If both have versions that the other lacks, their sums do not tell which one has all
-//! acknowledged writes. Then this target takes those of the other one.
+//! A target that has served last compares itself with the others before it reports
+//! (protocol DU4). If both have versions that the other lacks, their sums do not tell which one has
+//! all acknowledged writes. Then this target takes those of the other one.
 //!
 //! They are stored as pending versions, and count only if the chain continues with this target.
 //! `replica::rank` decides; this module does the I/O.

@@ -1,5 +1,5 @@
 //! The content of `ChunkId::HORIZON`, by which the replicas of a chain forget removed files
-//! together (protocol GW1, ADR 0087).
+//! together (protocol GW1).
 
 use std::collections::BTreeMap;
 

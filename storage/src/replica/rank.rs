@@ -1,5 +1,5 @@
 //! Decides which of two targets that have served last continues their chain, or whether they must
-//! be merged first (protocol DU4, ADR 0054).
+//! be merged first (protocol DU4).
 //!
 //! The managers continue with the target that has the highest rank. Invariant: a target outranks
 //! another one only if it has each version of that one that may have been acknowledged.

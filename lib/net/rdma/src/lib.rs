@@ -4,7 +4,7 @@
 //! This crate is the only one that calls libibverbs. It wraps the functions that the transport of
 //! Penstock needs, for reliable connections over InfiniBand and RoCE. The library is loaded at run
 //! time, so the same program runs on hosts without it, where `devices` returns an error that says
-//! what is missing. `docs/internals/adr/0032` explains why.
+//! what is missing. `docs/internals/format/wire-transports.md` explains why.
 //!
 //! # Objects
 //! ```text

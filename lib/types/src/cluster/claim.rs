@@ -1,4 +1,4 @@
-//! Which process is a node (protocol M13, ADR 0077). A server claims its node id before it serves,
+//! Which process is a node (protocol M13). A server claims its node id before it serves,
 //! and the map records the holder.
 
 use serde::{Deserialize, Serialize};

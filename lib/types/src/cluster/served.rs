@@ -1,5 +1,4 @@
-//! The version of a chain that its complete targets are known to have stored (protocol C8,
-//! ADR 0095).
+//! The version of a chain that its complete targets are known to have stored (protocol C8).
 //!
 //! Invariant: a target is listed only after it has reported that the version is durable on its
 //! disk. So a disk with a lower version is an old copy, whenever its node has crashed.

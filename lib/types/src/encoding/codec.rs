@@ -1,6 +1,6 @@
 //! Versioned encodings: a version of two bytes (little-endian), followed by postcard
 //! (specification: postcard.jamesmunns.com/wire-format). When a stored type changes, its version is
-//! increased. Any other version is refused (ADR 0052).
+//! increased. Any other version is refused (protocol OP20).
 //!
 //! A type implements `Versioned` in its own module.
 

@@ -1,7 +1,7 @@
 //! `IBLK` + number of a block of inode ids (big-endian) -> how many ids of the block, from the
 //! first one on, had been given out at the time of the last note (a little-endian number of 8
 //! bytes). So the store knows which inode ids it has had, whether or not their inodes still exist
-//! (ADR 0014).
+//! (protocol K2).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! When a process gets the id of a node (protocol M13, ADR 0077).
+//! When a process gets the id of a node (protocol M13).
 //!
 //! A process with the lock of the holder gets it at once, because the holder has ended. Any other
 //! one may run beside the holder, on a copy of its data. It waits until the node is silent and was

@@ -1,5 +1,5 @@
 //! When a chain waits instead of changing, so that the loss of writes on one disk does not spread
-//! (protocol DU5, OP16, ADR 0054).
+//! (protocol DU5, OP16).
 //!
 //! Targets that die together must all get into the last serving set, and must be compared before
 //! one of them serves again.

@@ -1,5 +1,5 @@
 //! Which versions of their chains the targets have stored, and which targets have come back with
-//! an older one (protocol C8, ADR 0095).
+//! an older one (protocol C8).
 
 use std::collections::BTreeMap;
 

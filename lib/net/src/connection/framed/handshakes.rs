@@ -1,5 +1,4 @@
-//! The connections of a protected server that have not shown a known key yet (protocol AU17, ADR
-//! 0047).
+//! The connections of a protected server that have not shown a known key yet (protocol AU17).
 //!
 //! A server cannot tell a stranger from a client before it has computed its half of a handshake. So
 //! a connection first *waits*, without a buffer and without TLS, until its whole ClientHello has

@@ -304,7 +304,7 @@ impl Ring {
     pub(super) fn new(depth: u32) -> io::Result<Self> {
         let entries = (depth + 1).next_power_of_two();
         // Do not interrupt the submitting thread for completions. They are processed when it next
-        // enters the kernel, which happens all the time, or at the next tick (ADR 0006). Kernels
+        // enters the kernel, which happens all the time, or at the next tick. Kernels
         // before 5.19 do not support this.
         let ring = match IoUring::builder().setup_coop_taskrun().build(entries) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => IoUring::new(entries)?,
