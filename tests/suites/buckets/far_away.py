@@ -1,4 +1,4 @@
-"""Small files go to MinIO and come back, through a proxy that delays each request (protocol SP4, SP5)."""
+"""Small files go to MinIO and come back, through a proxy that delays each request (protocol DS15, DS20)."""
 
 import http.client
 import os
