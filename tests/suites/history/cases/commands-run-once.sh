@@ -10,7 +10,10 @@ repeat() { as 1000 "n=0; until [ -e $T/stop ]; do n=\$((n + 1)); $1 || exit 1; d
 repeat 'penstock snapshot create snapshots $n && penstock snapshot remove snapshots $n' & loops=$!
 repeat 'touch trash/$n && rm trash/$n && penstock trash restore trash/$n' & loops+=" $!"
 repeat 'penstock clone clones/source clones/$n' & loops+=" $!"
-for n in $(seq 15); do
+# On a busy machine, the commands need more rounds. The suite limits the time.
+rounds=0
+until [ $((++rounds)) -gt 15 ] && [ "$(ls clones | wc -l)" -gt 30 ]; do
+  for loop in $loops; do kill -0 "$loop" || wrong "a command has failed"; done
   sleep .7
   penstock mount --replace "$M"
   sleep .7
@@ -18,4 +21,3 @@ for n in $(seq 15); do
 done
 touch "$T/stop"
 for loop in $loops; do wait "$loop" || wrong "a command has failed"; done
-[ "$(ls clones | wc -l)" -gt 30 ] || wrong "hardly any command has run"
