@@ -162,6 +162,26 @@ async fn a_backup_has_every_record_of_one_version_and_restores_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_is_overtaken_by_another_one_is_refused() {
+    let (world, dir) = world().await;
+    let (backup, data) = (dir.path().join("backup"), dir.path().join("data"));
+    back_up(&world, &backup).await.unwrap();
+    let progress = Progress::default();
+    let mut first = std::pin::pin!(restore_backup(&world, &backup, &data, &progress));
+    assert!(futures::poll!(&mut first).is_pending());
+    let second = restore_backup(&world, &backup, &data, &Progress::default()).await;
+    let results = (first.await, second);
+    assert!(
+        matches!(
+            results,
+            (Err(BackupError::Exists { .. }), Ok(_)) | (Ok(_), Err(BackupError::Exists { .. }))
+        ),
+        "{results:?}"
+    );
+    opened(&data).close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_or_damaged_files_are_refused_with_the_reason() {
     let (world, dir) = world().await;
     let backup = dir.path().join("backup");

@@ -64,7 +64,7 @@ pub fn restore<'a>(
     progress: &'a Progress,
 ) -> BoxFuture<'a, Result<Restored, BackupError>> {
     Box::pin(async move {
-        check_empty(data)?;
+        check_empty(data, None)?;
         let (source, watched) = (backup.to_owned(), progress.clone());
         let inspected = env.blocking(move || inspect::inspect(&source, &watched));
         let inspected = inspected.await?;
@@ -78,6 +78,8 @@ pub fn restore<'a>(
         let made = new.recursive(true).mode(0o700).create(data);
         made.map_err(BackupError::io("create the directory", data))?;
         let unfinished = Unfinished::create(&data.join(RESTORING), "; it must be empty")?;
+        // Another restore may have ended since the first check.
+        check_empty(data, Some(RESTORING))?;
         let reader = inspect::open(backup, &inspected.manifest)?;
         let newer = changes.newer;
         let mut rewriter = Rewriter::new(changes, inspected.manifest.taken_ns);
@@ -123,11 +125,13 @@ async fn compare(
     losses::compare(&backup.checked, backup.holes.as_ref(), &mut held).await
 }
 
-/// Checks that the directory is missing or empty: existing data is never overwritten.
-fn check_empty(data: &Path) -> Result<(), BackupError> {
+/// Checks that the directory is missing or has only the entry `own`: existing data is never
+/// overwritten.
+fn check_empty(data: &Path, own: Option<&str>) -> Result<(), BackupError> {
     let path = data.to_owned();
+    let is_own = |entry: &fs::DirEntry| own.is_some_and(|own| entry.file_name() == own);
     let first = match fs::read_dir(data) {
-        Ok(mut entries) => entries.next(),
+        Ok(mut entries) => entries.find(|entry| !entry.as_ref().is_ok_and(is_own)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(BackupError::io("list", data)(error)),
     };
