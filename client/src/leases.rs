@@ -438,9 +438,9 @@ impl MetaLeases {
     }
 
     /// Like `term`, but the number also changes when the term was renewed after its end.
-    pub fn unbroken_term(&self) -> Option<u64> {
+    pub fn unbroken_term(&self, now: Instant) -> Option<u64> {
         let state = self.state.lock();
-        matches!(self.standing().validity, Validity::Leased(until) if until > self.env.now())
+        matches!(self.standing().validity, Validity::Leased(until) if until > now)
             .then_some(state.unbroken)
     }
 

@@ -88,23 +88,29 @@ impl Known {
 }
 
 impl Table {
-    /// The entry of an inode. A new one gets these attributes, which are not valid.
-    fn entry(&mut self, inode: &Inode) -> &mut Entry {
-        if !self.entries.contains_key(&inode.id) {
-            self.added.push_back(inode.id);
-            if self.added.len() > UNUSED_MAX / SHARDS
-                && let Some(oldest) = self.added.pop_front()
-            {
-                self.drop_unused(oldest);
-            }
+    /// Adds an inode that has no entry.
+    fn add(&mut self, inode: &Inode, since: Option<Since>) -> &mut Entry {
+        self.added.push_back(inode.id);
+        if self.added.len() > UNUSED_MAX / SHARDS
+            && let Some(oldest) = self.added.pop_front()
+        {
+            self.drop_unused(oldest);
         }
         self.entries.entry(inode.id).or_insert_with(|| Entry {
             known: Known::Closed(Box::new(Attributes {
                 inode: inode.clone(),
-                since: None,
+                since,
             })),
             is_pinned: false,
         })
+    }
+
+    /// Changes the entry of an inode. A new one gets these attributes, which are not valid.
+    fn change<T>(&mut self, inode: &Inode, change: impl FnOnce(&mut Entry) -> T) -> T {
+        match self.entries.get_mut(&inode.id) {
+            Some(entry) => change(entry),
+            None => change(self.add(inode, None)),
+        }
     }
 
     fn drop_unused(&mut self, inode: InodeId) {
@@ -113,9 +119,13 @@ impl Table {
             is_pinned: false,
         }) = self.entries.get(&inode)
         {
-            self.entries.remove(&inode);
-            shrink_sparse(&mut self.entries);
+            self.remove(inode);
         }
+    }
+
+    fn remove(&mut self, inode: InodeId) {
+        self.entries.remove(&inode);
+        shrink_sparse(&mut self.entries);
     }
 }
 
@@ -137,40 +147,45 @@ impl Cache {
 
     /// Stores attributes as a metadata server has sent them.
     pub(crate) fn learn(&self, inode: &Inode, since: Since) {
-        match &mut self.inodes.of(inode.id.0).lock().entry(inode).known {
-            Known::Closed(attributes) => attributes.learn(inode, since),
-            Known::Open(state) => state.apply(|state| state.learn(inode, Some(since))),
+        let mut table = self.inodes.of(inode.id.0).lock();
+        match table.entries.get_mut(&inode.id).map(|it| &mut it.known) {
+            Some(Known::Closed(attributes)) => attributes.learn(inode, since),
+            Some(Known::Open(state)) => state.apply(|state| state.learn(inode, Some(since))),
+            None => _ = table.add(inode, Some(since)),
         }
     }
 
     /// The state of a file that is being opened with these attributes. It stays until `close`.
     pub(crate) fn open(&self, inode: &Inode, handover: &Handover) -> Arc<SharedState> {
-        let mut table = self.inodes.of(inode.id.0).lock();
-        let entry = table.entry(inode);
-        let since = entry
-            .known
-            .with(|known| known.since.filter(|_| known.inode == *inode));
-        let state = InodeState::new(Attributes {
-            inode: inode.clone(),
-            since,
-        });
-        let state = Arc::new(SharedState::new(state, handover));
-        entry.known = Known::Open(state.clone());
-        state
+        self.inodes.of(inode.id.0).lock().change(inode, |entry| {
+            let since = entry
+                .known
+                .with(|known| known.since.filter(|_| known.inode == *inode));
+            let state = InodeState::new(Attributes {
+                inode: inode.clone(),
+                since,
+            });
+            let state = Arc::new(SharedState::new(state, handover));
+            entry.known = Known::Open(state.clone());
+            state
+        })
     }
 
     /// The last use of a file has ended.
     pub(crate) fn close(&self, inode: InodeId) {
         let mut table = self.inodes.of(inode.0).lock();
-        if let Some(entry) = table.entries.get_mut(&inode) {
-            entry.known = Known::Closed(Box::new(entry.known.with(Attributes::clone)));
+        match table.entries.get_mut(&inode) {
+            Some(entry) if entry.is_pinned => {
+                entry.known = Known::Closed(Box::new(entry.known.with(Attributes::clone)));
+            }
+            _ => table.remove(inode),
         }
-        table.drop_unused(inode);
     }
 
     /// Keeps what is known of an inode until [`unpin`](Self::unpin).
     pub fn pin(&self, inode: &Inode) {
-        self.inodes.of(inode.id.0).lock().entry(inode).is_pinned = true;
+        let mut table = self.inodes.of(inode.id.0).lock();
+        table.change(inode, |entry| entry.is_pinned = true);
     }
 
     /// Drops what is known of an inode, unless it is open.
@@ -276,9 +291,11 @@ impl Cache {
         change
     }
 
-    /// Stores the reply to a change by this client.
-    pub(crate) fn changed_to(&self, inode: &Inode, since: Since) {
-        self.learn(inode, self.leases.changed_to(&Fact::Inode(inode.id), since));
+    /// Stores the reply to a change by this client. Returns since when it is known.
+    pub(crate) fn changed_to(&self, inode: &Inode, since: Since) -> Since {
+        let since = self.leases.changed_to(&Fact::Inode(inode.id), since);
+        self.learn(inode, since);
+        since
     }
 }
 

@@ -170,7 +170,7 @@ impl Delegations {
     /// Holds the create of a file back no longer, because a request is about to wait for it.
     pub(crate) fn let_go(&self, file: InodeId) {
         if !self.is_idle() {
-            self.lock().log.let_go(file);
+            self.lock().log.let_go(file, self.env.now());
         }
     }
 

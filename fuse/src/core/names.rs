@@ -89,13 +89,15 @@ impl Core {
         flags: i32,
         origin: Option<Arc<Origin>>,
     ) -> Option<Result<CreatedFile, Status>> {
-        let (files, begun) = (&self.files, self.files.leases().asks());
-        let opened = files.try_create(identity, name, mode, flags::create(flags), origin)?;
-        Some(opened.map(|Opened { inode, handle }| {
-            let inode = files.cache().with_validity(inode, begun);
-            let answer = self.cache.opened_current(handle, &inode.value, flags);
+        let opened = (self.files).try_create(identity, name, mode, flags::create(flags), origin)?;
+        Some(opened.map(|Reply { value, since }| {
+            let Opened { inode, handle } = value;
+            let answer = self.cache.opened_current(handle, &inode, flags);
             CreatedFile {
-                inode,
+                inode: Reply {
+                    value: inode,
+                    since,
+                },
                 is_new: true,
                 handle,
                 answer: self.keep_flags(handle, flags, answer),

@@ -22,11 +22,20 @@ const VALIDITY: Duration = Duration::from_secs(1);
 const THREADS_MAX: usize = 1024;
 
 /// The writers of one handle.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Processes {
-    all: BTreeSet<u32>,
+    /// Usually it is the only one.
+    opener: Option<u32>,
+    others: BTreeSet<u32>,
     /// The last thread that was added. Its further writes need no other look.
-    last_thread: Option<u32>,
+    last_thread: u32,
+}
+
+impl Processes {
+    /// Returns whether the process was a writer.
+    fn remove(&mut self, process: u32) -> bool {
+        self.opener.take_if(|it| *it == process).is_some() || self.others.remove(&process)
+    }
 }
 
 /// The writers of the handles that this process has opened for writing.
@@ -39,13 +48,17 @@ pub(crate) struct Writers {
 impl Writers {
     /// A thread has opened a handle for writing.
     pub(crate) fn opened(&self, env: &Env, handle: HandleId, thread: u32) {
-        self.handles.of(handle.0).lock().entry(handle).or_default();
-        self.writes(env, handle, thread);
+        let writers = Processes {
+            opener: self.process_of(env, thread),
+            others: BTreeSet::new(),
+            last_thread: thread,
+        };
+        self.handles.of(handle.0).lock().insert(handle, writers);
     }
 
     /// A thread writes through a handle.
     pub(crate) fn writes(&self, env: &Env, handle: HandleId, thread: u32) {
-        let is_new = |it: &Processes| it.last_thread != Some(thread);
+        let is_new = |it: &Processes| it.last_thread != thread;
         if !self
             .handles
             .of(handle.0)
@@ -57,8 +70,9 @@ impl Writers {
         }
         let process = self.process_of(env, thread);
         if let Some(writers) = self.handles.of(handle.0).lock().get_mut(&handle) {
-            writers.last_thread = Some(thread);
-            writers.all.extend(process);
+            writers.last_thread = thread;
+            let other = process.filter(|_| process != writers.opener);
+            writers.others.extend(other);
         }
     }
 
@@ -71,8 +85,8 @@ impl Writers {
         let Some(process) = threads::process_in(&threads::status(thread)) else {
             return false;
         };
-        let was_writer = (self.handles.of(handle.0).lock().get_mut(&handle))
-            .is_none_or(|it| it.all.remove(&process));
+        let was_writer =
+            (self.handles.of(handle.0).lock().get_mut(&handle)).is_none_or(|it| it.remove(process));
         was_writer && threads::has_died_of_signal(thread)
     }
 

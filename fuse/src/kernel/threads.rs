@@ -15,7 +15,12 @@ use std::{
 };
 
 use common::env::Env;
-use rustix::{io::Errno, process::Pid};
+use rustix::{
+    fs::{Mode, OFlags},
+    io::Errno,
+    path::DecInt,
+    process::Pid,
+};
 use types::id::InodeId;
 
 use super::length::{BlockedWrite, STALL_MAX};
@@ -152,9 +157,10 @@ pub(crate) fn process_in(status: &str) -> Option<u32> {
 /// Whether a thread closes its files at its end. It has no memory any more then. Each close asks
 /// this, and `statm` is the cheapest file that says it.
 pub(crate) fn exits(thread: u32) -> bool {
+    let path = [b"/proc/", DecInt::new(thread).as_bytes(), b"/statm"].concat();
     let mut size = [0; 2];
-    let read =
-        File::open(format!("/proc/{thread}/statm")).and_then(|it| it.read_exact_at(&mut size, 0));
+    let read = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
+        .and_then(|file| rustix::io::read(file, &mut size));
     read.is_ok() && size == *b"0 "
 }
 

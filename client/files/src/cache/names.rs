@@ -117,29 +117,34 @@ impl NameCache {
     /// What a name leads to: `Some(None)` if it does not exist, and `None` if the metadata server
     /// has to be asked.
     pub fn find(&self, directory: InodeId, name: &[u8]) -> Option<Option<InodeId>> {
-        self.find_for(directory, name).map(|(found, _)| found)
+        let (found, since) = self.last_known(directory, name)?;
+        let fact = Fact::Name(directory, name.to_vec());
+        self.leases.is_valid(&fact, since).then_some(found)
     }
 
     /// Also returns how long this is valid.
     pub fn find_for(&self, directory: InodeId, name: &[u8]) -> Option<(Option<InodeId>, Duration)> {
+        let (found, since) = self.last_known(directory, name)?;
+        let fact = Fact::Name(directory, name.to_vec());
+        let left = self.leases.left(&fact, since);
+        (!left.is_zero()).then_some((found, left))
+    }
+
+    /// What the table says of a name, valid or not.
+    fn last_known(&self, directory: InodeId, name: &[u8]) -> Option<Known> {
         // These names are not in the table, and the metadata server has an error of its own for
         // names that are too long.
         if matches!(name, b"." | b"..") || name.len() > NAME_LENGTH_MAX {
             return None;
         }
-        let (found, since) = {
-            let names = self.shard(directory).lock();
-            let known = names.directories.get(&directory)?;
-            match known.names.get(name) {
-                Some(known) => *known,
-                // Listings leave it out.
-                None if name == SNAPSHOTS => return None,
-                None => (None, known.complete_since?),
-            }
-        };
-        let fact = Fact::Name(directory, name.to_vec());
-        let left = self.leases.left(&fact, since);
-        (!left.is_zero()).then_some((found, left))
+        let names = self.shard(directory).lock();
+        let known = names.directories.get(&directory)?;
+        match known.names.get(name) {
+            Some(known) => Some(*known),
+            // Listings leave it out.
+            None if name == SNAPSHOTS => None,
+            None => Some((None, known.complete_since?)),
+        }
     }
 
     /// Notes what a metadata server has answered. Without leases, the kernel keeps names itself.

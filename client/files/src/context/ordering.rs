@@ -72,11 +72,11 @@ impl Context {
             passed.behind = Some((since, state.log.committed(), last.unwrap_or(0)));
             match order {
                 Order::Read(inode) | Order::Session(inode) => {
-                    state.log.let_go(inode);
+                    state.log.let_go(inode, since.asked);
                     last.and(state.log.last_change_of(inode))
                 }
                 Order::Report(inode) | Order::Change(inode) => {
-                    state.log.let_go(inode);
+                    state.log.let_go(inode, since.asked);
                     last
                 }
                 Order::Free | Order::Unresolved | Order::Recalling => last,

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use client::Since;
 use common::env::Instant;
 use types::{
     dentry::{NAME_LENGTH_MAX, Name, TARGET_LENGTH_MAX, flaw_of_name, flaw_of_target},
@@ -68,6 +69,8 @@ pub(crate) struct Made {
     id: InodeId,
     /// The inode afterwards, unless it has lost a name.
     pub(crate) inode: Option<Inode>,
+    /// Since when the cache knows `inode`, if this change has appended an entry.
+    pub(crate) since: Option<Since>,
     /// The directories whose names have changed.
     directories: Vec<Inode>,
     /// The bytes that a new file may fill in its quotas.
@@ -139,7 +142,8 @@ impl Deferring {
             .delegations
             .is_enabled()
             .then(|| ctx.delegations.lock())?;
-        let (term, now) = (ctx.leases().unbroken_term(), ctx.env().now());
+        let now = ctx.env().now();
+        let term = ctx.leases().unbroken_term(now);
         let term = state.may_defer(term, now).then_some(term)??;
         Some(Attempt {
             ctx,
@@ -222,6 +226,7 @@ impl Deferring {
         Ok(Made {
             id,
             inode,
+            since: None,
             directories,
             reserved: 0,
         })
@@ -260,6 +265,7 @@ impl Attempt<'_> {
             return Ok(Made {
                 id: inode,
                 inode: Some(edited),
+                since: None,
                 directories: Vec::new(),
                 reserved: 0,
             });
@@ -453,9 +459,9 @@ impl Attempt<'_> {
                 (signed(deferred.at_ns), deferred.at_ns);
             cache.changed_to(directory, since);
         }
-        match &inode {
-            Some(inode) => cache.changed_to(inode, since),
-            None => cache.invalidate(id),
+        let known = inode.as_ref().map(|inode| cache.changed_to(inode, since));
+        if known.is_none() {
+            cache.invalidate(id);
         }
         let names = [
             (deferred.change.removed(), None),
@@ -481,6 +487,7 @@ impl Attempt<'_> {
         Made {
             id,
             inode,
+            since: known,
             directories,
             reserved: 0,
         }

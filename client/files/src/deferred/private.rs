@@ -56,7 +56,7 @@ impl Deferring {
         }
         let (parent, spare) = (new.parent, new.reserved.saturating_sub(file.length()));
         records::note_flags(entry);
-        attempt.state.log.let_go(file.inode);
+        attempt.state.log.let_go(file.inode, attempt.now);
         attempt.state.units.change_credit(parent, |it| {
             it.plus(Amount {
                 bytes: spare,

@@ -95,7 +95,7 @@ impl Sender {
             let (now, woken) = (env.now(), pin!(delegations.may_take.notified()));
             let (due, look) = {
                 let mut state = delegations.lock();
-                state.check_term(self.ctx.leases().unbroken_term(), now);
+                state.check_term(self.ctx.leases().unbroken_term(now), now);
                 let look = state.return_idle(now);
                 // The entries of an epoch that has failed need no data on the chains.
                 (state.log.due().filter(|_| state.fence.is_none()), look)
@@ -195,7 +195,7 @@ impl Sender {
             let (now, woken) = (env.now(), pin!(delegations.may_send.notified()));
             let (batch, held_until) = {
                 let mut state = delegations.lock();
-                state.check_term(self.ctx.leases().unbroken_term(), now);
+                state.check_term(self.ctx.leases().unbroken_term(now), now);
                 (state.batch(now), state.end_held_until(now))
             };
             let batch = batch.map(|batch| WriteBackRequest {

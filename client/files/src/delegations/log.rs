@@ -19,7 +19,8 @@ use types::{
     },
 };
 
-/// Entries are taken this long after the oldest one, or this long after the newest one.
+/// Entries are taken this long after the oldest change, or this long after the newest one. The
+/// release of a file counts as a change of its create.
 const AGE: Duration = Duration::from_millis(20);
 const QUIET: Duration = Duration::from_millis(2);
 /// Unless something waits, entries are taken at most this often, because each batch is a commit.
@@ -70,6 +71,8 @@ pub(crate) struct Entry {
     /// The chains have the data.
     pub(crate) is_stored: bool,
     appended: Instant,
+    /// When it was appended or released, for `AGE`.
+    changed_at: Instant,
 }
 
 impl Entry {
@@ -158,6 +161,8 @@ pub(crate) struct Log {
     /// The number of the last entry that the sender has taken.
     taken: u64,
     taken_at: Option<Instant>,
+    /// When an entry was last appended or released.
+    changed_at: Option<Instant>,
     /// The number of the last entry that `new_entries` has returned.
     recorded: u64,
     /// The number of the last change.
@@ -181,6 +186,7 @@ impl Log {
             entries: VecDeque::new(),
             taken: committed,
             taken_at: None,
+            changed_at: None,
             recorded: committed,
             last_change: 0,
             awaited: None,
@@ -234,7 +240,9 @@ impl Log {
             stage: Stage::Waiting,
             is_stored: false,
             appended: now,
+            changed_at: now,
         };
+        self.changed_at = Some(now);
         if let Some(deferred) = entry.change() {
             self.last_change = number;
             for inode in deferred.change.directories().chain([deferred.inode]) {
@@ -307,11 +315,14 @@ impl Log {
     }
 
     /// Holds the create of a file back no longer.
-    pub(crate) fn let_go(&mut self, inode: InodeId) {
+    pub(crate) fn let_go(&mut self, inode: InodeId, now: Instant) {
         let next = self.taken + 1;
         if let Some(entry) = self.private(inode).filter(|it| it.stage == Stage::Open) {
             entry.stage = Stage::Waiting;
+            // No entry waits longer than a create whose file stays open.
+            entry.changed_at = now.min(entry.appended + (HELD - AGE));
             self.has_news |= entry.number == next || self.awaited.is_some();
+            self.changed_at = Some(now);
         }
     }
 
@@ -348,14 +359,14 @@ impl Log {
     /// When the sender has to call `take`.
     pub(crate) fn due(&self) -> Option<Instant> {
         let index = self.index_after(self.taken);
-        let (next, newest) = (self.entries.get(index)?, self.entries.back()?);
+        let next = self.entries.get(index)?;
         let is_urgent = self.awaited.is_some() || self.entries.len() - index >= LOG_BATCH_MAX;
         let usual = if is_urgent {
             next.appended
         } else {
-            let quiet = newest.appended + QUIET;
+            let quiet = self.changed_at? + QUIET;
             let spaced = self.taken_at.map_or(quiet, |it| quiet.max(it + SPACING));
-            spaced.min(next.appended + AGE)
+            spaced.min(next.changed_at + AGE)
         };
         Some(self.held_until(next).unwrap_or(usual))
     }
@@ -370,8 +381,8 @@ impl Log {
         );
         // A program often sets the mode or the name of a file just after it has closed it.
         let is_by_age = self.awaited.is_none()
-            && (self.entries.get(first)).is_some_and(|it| it.appended + AGE <= now);
-        let is_new = |it: &Entry| is_by_age && it.file().is_some() && it.appended + QUIET > now;
+            && (self.entries.get(first)).is_some_and(|it| it.changed_at + AGE <= now);
+        let is_new = |it: &Entry| is_by_age && it.file().is_some() && it.changed_at + QUIET > now;
         let is_free =
             |it: &&Entry| !is_new(it) && self.held_until(it).is_none_or(|until| until <= now);
         let count = self.entries.range(first..).take_while(is_free).count();

@@ -139,7 +139,7 @@ impl FileSystem {
         mode: NewMode,
         options: CreateOptions,
         origin: Option<Arc<Origin>>,
-    ) -> Option<Result<Opened, Status>> {
+    ) -> Option<Result<Reply<Opened>, Status>> {
         let is_repeated = origin.as_ref().is_some_and(|it| it.is_repeated);
         if is_repeated || !options.access.writes() {
             return None;
@@ -148,9 +148,12 @@ impl FileSystem {
         operation::run_at_once(origin, || {
             let request = self.create_request(name, mode, options);
             let made = (self.parts.deferring).try_change(identity, Request::Create(&request))?;
-            let inode = made.inode.expect("a create has an inode");
+            let (inode, since) = made.inode.zip(made.since).expect("a create has an inode");
             let opened = self.opened(identity, inode, options.access, request.session);
-            Some(opened.inspect(|it| self.note_created(it.handle, &request, made.reserved, true)))
+            Some(opened.map(|value| {
+                self.note_created(value.handle, &request, made.reserved, true);
+                Reply { value, since }
+            }))
         })
     }
 

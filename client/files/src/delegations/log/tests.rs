@@ -64,7 +64,7 @@ impl Model {
             1 => _ = log.append(create(InodeId(next), None), None, now),
             2 => _ = log.append(unlink(DIRECTORY, FILE), None, now),
             3 => _ = log.append(LogEntry::Reserve(DIRECTORY), None, now),
-            4 => log.let_go(InodeId(recent)),
+            4 => log.let_go(InodeId(recent), now),
             5 => log.hurry(recent, now),
             _ => write(log, InodeId(recent)),
         }
@@ -179,11 +179,37 @@ fn an_open_file_holds_back_later_entries_for_a_limited_time() {
 }
 
 #[test]
+fn files_that_are_closed_one_after_the_other_share_a_batch() {
+    let (mut log, start) = (Log::after(0), Env::real().now());
+    let files = (0..10).map(|number| InodeId(FILE.0 + number));
+    for file in files.clone() {
+        log.append(create(file, SESSION), None, start);
+    }
+    let mut now = start + AGE;
+    for file in files {
+        log.let_go(file, now);
+        assert_eq!(log.due(), Some(now + QUIET));
+        now += MILLISECOND;
+    }
+    assert_eq!(next_batch(&mut log, now + QUIET).len(), 10);
+}
+
+#[test]
+fn a_late_release_does_not_prolong_the_wait_of_later_entries() {
+    let (mut log, start) = (Log::after(0), Env::real().now());
+    log.append(create(FILE, SESSION), None, start);
+    log.append(unlink(DIRECTORY, FILE), None, start);
+    log.let_go(FILE, start + HELD - MILLISECOND);
+    assert_eq!(log.due(), Some(start + HELD));
+    assert_eq!(next_batch(&mut log, start + HELD).len(), 2);
+}
+
+#[test]
 fn a_file_that_is_awaited_does_not_expose_the_next_open_one() {
     let (mut log, start, next) = (Log::after(0), Env::real().now(), InodeId(FILE.0 + 1));
     log.append(create(FILE, SESSION), None, start);
     log.append(create(next, SESSION), None, start);
-    log.let_go(FILE);
+    log.let_go(FILE, start);
     log.hurry(1, start);
     assert_eq!(next_batch(&mut log, start), [create(FILE, SESSION)]);
     assert!(log.private(next).is_some());
