@@ -276,7 +276,7 @@ async fn a_file_that_was_removed_while_open_comes_back_unfinished() {
     world.lose(inode, lost).await;
     let (idle, _) = world.open(inode).await.unwrap();
     world.unlink(lab, "half").await.unwrap();
-    world.close(inode, idle, None).await.unwrap();
+    world.close_removed(inode, idle, None).await;
     real.wait(DELAY).await;
     assert_eq!(restore(&real, "/lab/half").await, Ok(1));
     assert!(real.find("/lab/half").await.unwrap().is_unfinished());
