@@ -523,6 +523,9 @@ impl Attempt<'_> {
             None => 0,
         };
         let (id, layout) = self.new_id(&directory, FileKind::File, reserved)?;
+        if session.is_some() {
+            self.state.ids.note_open(id);
+        }
         let owner = ownership::of_new(user.acting, &directory, FileKind::File, mode, umask);
         let inode = owner.into_inode(
             id,

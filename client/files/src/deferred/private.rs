@@ -24,12 +24,11 @@ use crate::{
 impl Deferring {
     /// Does the work of close(2) for a private file. Returns false if the caller has to store it.
     pub(crate) fn flush(&self, file: &OpenFile) -> bool {
-        self.attempt_for(file).is_some_and(|mut attempt| {
-            let is_flushed = attempt.absorb(file).is_ok();
-            if is_flushed {
-                attempt.state.ids.note_small();
-            }
-            is_flushed
+        // Also while the log is empty, because the create may be committed already.
+        let attempt = file.data_set.is_none().then(|| self.attempt());
+        attempt.flatten().is_some_and(|mut attempt| {
+            attempt.state.ids.note_closed(file.inode, file.length());
+            attempt.absorb(file).is_ok()
         })
     }
 

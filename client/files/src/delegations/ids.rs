@@ -2,21 +2,20 @@
 //!
 //! A run of ids has one layout, so that small files share requests to one chain. Large files should
 //! not, and a new file does not say which it will be. So a file continues a run only in the place
-//! of one that has turned out to be small.
+//! of one that has turned out to be small. No more files do that in a row than were open at once.
 
 use std::collections::VecDeque;
 
+use rustc_hash::FxHashSet;
 use types::{
     id::InodeId,
     layout::Layout,
     lease::NEIGHBOURS,
-    rpc::meta::{RUN_LENGTH, ReservedIds},
+    rpc::meta::{PRIVATE_BYTES_MAX, RUN_LENGTH, ReservedIds},
 };
 
 /// The mount asks for more ids while it has fewer.
 const WANTED: u64 = NEIGHBOURS * 3 / 2;
-/// So many files in a row can continue a run before one of them is closed.
-const SMALL_MAX: u32 = 8;
 
 /// The ids for directories that pass on one layout.
 #[derive(Debug)]
@@ -31,6 +30,8 @@ struct Pool {
 #[derive(Debug, Default)]
 pub(crate) struct Ids {
     pools: Vec<Pool>,
+    /// The new files that are still open.
+    open: FxHashSet<InodeId>,
     /// The files that have turned out to be small, and that no new one has followed.
     small_count: u32,
 }
@@ -107,9 +108,17 @@ impl Ids {
         Some((id, layout))
     }
 
-    /// Notes that a private file was closed.
-    pub(crate) fn note_small(&mut self) {
-        self.small_count = SMALL_MAX.min(self.small_count + 1);
+    /// Notes that the file with an id from `take` is open for writing.
+    pub(crate) fn note_open(&mut self, id: InodeId) {
+        self.open.insert(id);
+    }
+
+    /// Notes the length of a file at a close. Only the first close of a new file counts, whether it
+    /// is private or not.
+    pub(crate) fn note_closed(&mut self, id: InodeId, length: u64) {
+        if self.open.remove(&id) && length <= PRIVATE_BYTES_MAX {
+            self.small_count += 1;
+        }
     }
 
     /// Uses no more ids of a group.
@@ -119,5 +128,9 @@ impl Ids {
         }
         self.pools
             .retain(|it| !it.groups.is_empty() || !it.asked.is_empty());
+        if self.pools.is_empty() {
+            // The files of the next program may be large.
+            *self = Self::default();
+        }
     }
 }

@@ -3,7 +3,12 @@
 use std::collections::BTreeMap;
 
 use common::env::Env;
-use types::{layout::Layout, lease::NEIGHBOURS, rpc::meta::RUN_LENGTH};
+use types::{
+    id::InodeId,
+    layout::Layout,
+    lease::NEIGHBOURS,
+    rpc::meta::{PRIVATE_BYTES_MAX, RUN_LENGTH},
+};
 
 use super::{layout, reserved};
 use crate::delegations::ids::Ids;
@@ -18,6 +23,11 @@ fn with_group(group: u64) -> Ids {
 fn for_file(ids: &mut Ids) -> Option<u64> {
     let is_usable: &dyn Fn(&Layout) -> bool = &|_| true;
     ids.take(None, Some(is_usable)).map(|(id, _)| id.0)
+}
+
+fn close_new(ids: &mut Ids, length: u64) {
+    ids.note_open(InodeId(1));
+    ids.note_closed(InodeId(1), length);
 }
 
 #[tokio::test(start_paused = true)]
@@ -45,7 +55,7 @@ async fn the_server_accepts_each_id_with_its_layout_so_none_is_used_twice() {
                         ids.remove(group);
                     }
                 }
-                5..12 => ids.note_small(),
+                5..12 => close_new(&mut ids, 0),
                 _ => {
                     if let Some((id, layout)) = ids.take(pool, check) {
                         let (asked_for, unused) = groups.get_mut(&(id.0 / NEIGHBOURS)).unwrap();
@@ -67,11 +77,38 @@ fn a_file_continues_a_run_only_after_a_small_one() {
     assert_eq!(for_file(&mut ids), Some(NEIGHBOURS));
     let second = NEIGHBOURS + RUN_LENGTH;
     assert_eq!(for_file(&mut ids), Some(second));
-    ids.note_small();
+    close_new(&mut ids, 0);
     // A directory has no data, so it always takes the next id.
     assert_eq!(ids.take(None, None).unwrap().0.0, second + 1);
     assert_eq!(for_file(&mut ids), Some(second + 2));
     assert_eq!(for_file(&mut ids), Some(second + RUN_LENGTH));
+}
+
+#[test]
+fn as_many_files_continue_a_run_as_small_ones_were_open_at_once() {
+    let (mut ids, count) = (with_group(1), 3 * RUN_LENGTH + 1);
+    (0..count).for_each(|id| ids.note_open(InodeId(id)));
+    // A second close of a file, and the close of one that is not new, do not count.
+    for id in (0..count).chain(0..2 * count) {
+        ids.note_closed(InodeId(id), PRIVATE_BYTES_MAX);
+    }
+    close_new(&mut ids, PRIVATE_BYTES_MAX + 1);
+    for id in NEIGHBOURS..NEIGHBOURS + count {
+        assert_eq!(for_file(&mut ids), Some(id));
+    }
+    assert_eq!(for_file(&mut ids), Some(NEIGHBOURS + 4 * RUN_LENGTH));
+}
+
+#[test]
+fn small_files_are_forgotten_with_the_last_group() {
+    let mut ids = with_group(1);
+    close_new(&mut ids, 0);
+    close_new(&mut ids, 0);
+    ids.remove(1);
+    ids.note_asked(None, 2);
+    ids.answer(2, Some(&reserved(2)));
+    assert_eq!(for_file(&mut ids), Some(2 * NEIGHBOURS));
+    assert_eq!(for_file(&mut ids), Some(2 * NEIGHBOURS + RUN_LENGTH));
 }
 
 #[test]
