@@ -316,6 +316,23 @@ def test_a_tree_is_removed_with_one_request(client, directory, mounted, requests
     assert client.listdir(f"{directory}/kept") == ["0"]
 
 
+def test_a_file_that_is_read_while_its_tree_is_removed_has_its_content_or_an_error(client, directory):
+    """TR4"""
+    content = random.Random(3).randbytes(1 << 20)
+    client.mkdir(f"{directory}/tree")
+    with client.open(f"{directory}/tree/file", "wb") as file:
+        file.write(content)
+    with client.open(f"{directory}/tree/file", "rb") as file:
+        client.remove_tree(f"{directory}/tree")
+        # The collector removes the chunks a little later.
+        with pytest.raises(OSError) as raised:
+            while True:
+                file.seek(0)
+                assert file.read() == content
+                time.sleep(0.05)
+    assert raised.value.errno == errno.ESTALE
+
+
 def test_a_large_tree_is_removed_in_parts(client, directory, requests):
     """TR4"""
     fill(client, f"{directory}/tree/below", 600)
