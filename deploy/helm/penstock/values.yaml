@@ -22,6 +22,15 @@ storageClass:
   # ro, noexec, nosuid, nodev and noatime
   mountOptions: []
 
+# The priority classes of the pods. With "", pods get the default priority, so jobs of a higher one can evict them.
+priority:
+  # For the two pods on each node.
+  nodeClass: system-node-critical
+  # For the servers and the controller.
+  clusterClass: system-cluster-critical
+  # Adds a ResourceQuota without limits for these classes. GKE admits no pod of the system classes without one.
+  quota: true
+
 # The two pods on each node.
 mount:
   # See `penstock mount -o help`. Keep `memory` at half of the request below. With `dirsync`, each change
@@ -29,6 +38,8 @@ mount:
   options: memory=1G
   # DATA LOSS: a version with a new format replaces a dead mount, although that may have unwritten data.
   discardUnwritten: false
+  # Environment variables of the mount, like {PENSTOCK_RDMA: "mlx5_0,mlx5_1"}. The servers have this value too.
+  env: {}
   # There is no limit of memory, because the rings of pods can add to it.
   requests: {cpu: 250m, memory: 2Gi}
   nodeSelector: {}
@@ -57,11 +68,13 @@ adminPortPeers: []
 # Sends the content of files in plain text, which is faster and allows RDMA. It counts only when the cluster is created.
 trustedNetwork: false
 # Gives the storage nodes /dev/infiniband. That makes them privileged. They use it only in a trusted network.
+# If the cards do not have the addresses of the machines, set storage.networks too.
 rdma: false
 
 mgmtd:
   replicas: 3
   stateSize: 10Gi
+  env: {}
   resources: {}
   nodeSelector: {}
   tolerations: []
@@ -70,6 +83,7 @@ mgmtd:
 meta:
   replicas: 2
   stateSize: 50Gi
+  env: {}
   resources: {}
   nodeSelector: {}
   tolerations: []
@@ -84,10 +98,14 @@ storage:
   class: ""
   diskSize: 100Gi
   stateSize: 1Gi
+  # The subnets of the cards for data, like [10.1.0.0/16, 10.2.0.0/16]. All other pods must reach them.
+  # By default, a node uses only the address that Kubernetes has for its machine.
+  networks: []
   # The port on the machine. The admin port is 10 higher.
   port: 7402
   # Opens the admin port to the network of the machines, for Prometheus. No NetworkPolicy applies there.
   openAdminPort: false
+  env: {}
   resources: {}
   nodeSelector: {}
   tolerations: []

@@ -33,8 +33,8 @@ def start_program(*command):
         subprocess.Popen(command, stdout=log, stderr=log)
 
 
-def start():
-    """Needs a network namespace of its own."""
+def start(*options):
+    """Needs a network namespace of its own. The API server gets the options."""
     for name in list(os.environ):
         if name.lower().endswith("_proxy"):
             del os.environ[name]
@@ -49,7 +49,7 @@ def start():
     start_program(
         *["kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=control", f"--advertise-address={HOST}", *keys],
         *["--service-account-issuer=https://kubernetes", "--token-auth-file=control/tokens", "--authorization-mode=RBAC", "--allow-privileged"],
-        *["--service-cluster-ip-range=10.96.0.0/24", "--disable-admission-plugins=TaintNodesByCondition"],
+        *["--service-cluster-ip-range=10.96.0.0/24", "--disable-admission-plugins=TaintNodesByCondition", *options],
     )
     config = os.environ["KUBECONFIG"] = os.path.abspath("control/config")
     os.environ["HOME"] = os.path.abspath("control")

@@ -33,6 +33,25 @@ tolerations: {{ toJson (last .).tolerations }}
 enableServiceLinks: false
 {{- end }}
 
+{{/* The priority classes. The defaults are repeated here, because `helm upgrade --reuse-values` does not add new values. */}}
+{{- define "penstock.clusterClass" -}}
+{{ dig "clusterClass" "system-cluster-critical" (.Values.priority | default (dict)) }}
+{{- end }}
+
+{{- define "penstock.nodeClass" -}}
+{{ dig "nodeClass" "system-node-critical" (.Values.priority | default (dict)) }}
+{{- end }}
+
+{{/* The entries of `env` for a map of variables. */}}
+{{- define "penstock.variables" -}}
+{{- range $name, $value := . }}
+{{- if has $name (list "POD" "IP" "PENSTOCK_JOIN") }}
+{{- fail (printf "the chart sets the variable %s itself, so remove it from env; storage.networks chooses the addresses" $name) }}
+{{- end }}
+- {name: {{ quote $name }}, value: {{ toJson $value }}}
+{{- end }}
+{{- end }}
+
 {{- define "penstock.image" -}}
 image: {{ required "there is no public image yet; build one with deploy/Containerfile, and name it with --set image=IMAGE" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}

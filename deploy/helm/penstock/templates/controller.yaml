@@ -9,7 +9,7 @@ spec:
     spec:
       {{- include "penstock.placement" (list . .Values.controller) | nindent 6 }}
       serviceAccountName: {{ .Release.Name }}-controller
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ include "penstock.clusterClass" . | quote }}
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: driver

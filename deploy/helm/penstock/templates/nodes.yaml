@@ -10,7 +10,7 @@ spec:
     spec:
       {{- include "penstock.placement" (list . .Values.mount) | nindent 6 }}
       automountServiceAccountToken: false
-      priorityClassName: system-node-critical
+      priorityClassName: {{ include "penstock.nodeClass" . | quote }}
       # For RDMA.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -36,6 +36,9 @@ spec:
             - -o
             - {{ quote . }}
             {{- end }}
+          {{- with .Values.mount.env }}
+          env: {{- include "penstock.variables" . | trim | nindent 12 }}
+          {{- end }}
           readinessProbe: {exec: {command: [test, -e, /tmp/ready]}, periodSeconds: 5, timeoutSeconds: 5}
           resources: {requests: {{ toJson .Values.mount.requests }}}
           volumeMounts:
@@ -57,7 +60,7 @@ spec:
     spec:
       {{- include "penstock.placement" (list . .Values.mount) | nindent 6 }}
       automountServiceAccountToken: false
-      priorityClassName: system-node-critical
+      priorityClassName: {{ include "penstock.nodeClass" . | quote }}
       containers:
         - name: driver
           {{- include "penstock.image" . | nindent 10 }}

@@ -59,7 +59,7 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {{- include "penstock.labels" $role | nindent 18 }}
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ include "penstock.clusterClass" $ | quote }}
       terminationGracePeriodSeconds: 120
       # The default profile forbids io_uring.
       securityContext: {seccompProfile: {type: {{ ternary "Unconfined" "RuntimeDefault" $isStorage }}}}
@@ -99,11 +99,15 @@ spec:
           args:
             - --data=/var/lib/penstock/{{ $name }}
             - --name=$(POD)
-            - --listen=$(IP):{{ $port }}
+            - --listen={{ if $own.networks }}0.0.0.0{{ else }}$(IP){{ end }}:{{ $port }}
             - --admin-listen={{ ternary "127.0.0.1" "$(IP)" $isLocal }}:{{ add $port 10 }}
             {{- if $isManager }}
             - --advertise=$(POD).{{ $release }}-mgmtd.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:{{ $port }}
             {{- else if $isStorage }}
+            {{- /* A node stores this option, so without any it would keep the networks of an earlier start. */}}
+            {{- range $own.networks | default (list (printf "$(IP):%d" $port)) }}
+            - --advertise={{ . }}
+            {{- end }}
             {{- range until (int $own.disks) }}
             - --disk=/disks/{{ . }}
             {{- end }}
@@ -113,6 +117,9 @@ spec:
             - {name: IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             {{- if not $isManager }}
             - {name: PENSTOCK_JOIN, valueFrom: {secretKeyRef: {name: {{ $release }}-{{ $name }}-invitation, key: invitation}}}
+            {{- end }}
+            {{- with $own.env }}
+            {{- include "penstock.variables" . | trim | nindent 12 }}
             {{- end }}
           ports:
             - {name: requests, containerPort: {{ $port }}}
