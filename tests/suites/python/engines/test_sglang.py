@@ -11,6 +11,10 @@ from suite import until
 from sglang.srt.managers.cache_controller import HiCacheController, PrefetchOperation
 from sglang.srt.mem_cache.allocator import TokenToKVPoolAllocator
 from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.mem_cache.kv.decl import DraftPartDecl, FullLifetime, MHAGeometry, MLAGeometry
+from sglang.srt.mem_cache.kv.layout.base import HostPoolOptions
+from sglang.srt.mem_cache.kv.layout.mla import MLASubPoolSpec, MLAView
+from sglang.srt.mem_cache.kv.memory.arena import ArenaBand, KVArena
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
 from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
@@ -21,6 +25,8 @@ from sglang.srt.server_args import ServerArgs
 KEYS = [hashlib.sha256(bytes([at])).hexdigest() for at in range(4)]
 LAYERS = 3
 PAGES = 8
+MHA_DRAFT = MHAGeometry(head_num=2, head_dim=16, v_head_dim=16, kv_cache_dtype=torch.bfloat16)
+MLA_DRAFT = MLAGeometry(kv_lora_rank=32, qk_rope_head_dim=16, kv_cache_dtype=torch.bfloat16)
 
 
 def make_pools(is_mla, dtype, page_size, layout):
@@ -36,11 +42,24 @@ def make_pools(is_mla, dtype, page_size, layout):
     return device, kind(device.get_device_pool_infos()[0].buffer_info, 2, 0, page_size, layout, **common)
 
 
+def make_pools_with_draft(geometry, dtype, page_size, layout):
+    """The pools of `--enable-unified-memory` for a model with MLA. Each page has the values of a draft model too."""
+    draft = DraftPartDecl(name="draft.full", lifetime=FullLifetime(), geometry=geometry, runner_layers=((0,),))
+    spec = MLASubPoolSpec(name="full", layer_num=LAYERS, grow_direction="down", draft_part=draft, kv_lora_rank=32, qk_rope_head_dim=16, store_dtype=dtype)
+    band = ArenaBand(name="full", entry_bytes=spec.entry_bytes(), unit_entries=page_size, grow_direction="down", zero_on_handout=True)
+    arena = KVArena(bands=[band], total_bytes=(PAGES + 1) * band.unit_bytes, sink_bytes=band.unit_bytes, device="cpu")
+    device = MLAView(arena=arena, spec=spec, kv_cache_dtype=dtype, page_size=page_size)
+    options = HostPoolOptions(ratio=2, size=0, page_size=page_size, layout=layout, allocator_type="default", pool_label="kv", pin_memory=False)
+    return device, device.host_layout().build(options)
+
+
 class Engine:
     def __init__(self, controller):
         self.controller, self.pool, self.backend = controller, controller.mem_pool_host, controller.storage_backend
         self.memory = self.pool.kv_buffer.view(torch.uint8)
         self.memory.random_(256)
+        # Some pools give a page its location only now.
+        assert self.pool.alloc(2 * PAGES * self.pool.page_size) is not None
 
     def indices(self, pages):
         size = self.pool.page_size
@@ -69,14 +88,18 @@ def parser():
 
 
 @pytest.fixture
-def start(printed, parser):
+def start(printed, parser, monkeypatch):
     """Starts the cache controller of one rank, with the printed command line and further arguments."""
+    # The controller would compile C++ to hash tokens, but the tests bring their own keys.
+    monkeypatch.setattr("sglang.srt.managers.cache_controller.ensure_native_hash", lambda: None)
     controllers = []
 
-    def start(more="", *, settings=(), is_mla=False, dtype=torch.bfloat16, tp=(0, 1), pp=(0, 1)):
+    def start(more="", *, settings=(), is_mla=False, draft=None, dtype=torch.bfloat16, tp=(0, 1), pp=(0, 1)):
         arguments = parser.parse_args(printed("python -m sglang.launch_server") + more.split())
-        device, host = make_pools(is_mla, dtype, arguments.page_size, arguments.hicache_mem_layout)
+        shape = dtype, arguments.page_size, arguments.hicache_mem_layout
+        device, host = make_pools_with_draft(draft, *shape) if draft else make_pools(is_mla, *shape)
         names = ("model_path", "revision", "weight_version", "load_format", "kv_cache_dtype", "quantization")
+        names += ("speculative_draft_model_path", "speculative_draft_model_revision")
         model = {name: getattr(arguments, name) for name in names}
         ranks = {"tp_rank": tp[0], "pp_rank": pp[0], "attn_dcp_rank": 0}
         with get_context().override_server_args(tp_size=tp[1], pp_size=pp[1], **model), get_parallel().override(**ranks):
@@ -125,6 +148,8 @@ def test_tr10_other_models_layouts_and_ranks_are_kept_apart(start):
         start("--quantization fp8"),
         start("--load-format dummy"),
         start("--weight-version 2"),
+        start("--speculative-draft-model-path draft"),
+        start("--speculative-draft-model-path draft --speculative-draft-model-revision older"),
         start(dtype=torch.float16),
         start("--kv-cache-dtype fp8_e5m2", dtype=torch.float8_e5m2),
         start("--kv-cache-dtype fp8_e4m3", dtype=torch.float8_e4m3fn),
@@ -143,10 +168,20 @@ def test_tr10_other_models_layouts_and_ranks_are_kept_apart(start):
         assert engine.load(KEYS[:1], [1]) == 1 and engine.pages([1]) == value
 
 
-def test_tr10_with_mla_all_ranks_load_what_the_first_has_stored(start):
-    first, second = (start(is_mla=True, tp=(rank, 2)) for rank in range(2))
+@pytest.mark.parametrize("draft", [None, MLA_DRAFT], ids=["alone", "draft"])
+def test_tr10_with_mla_all_ranks_load_what_the_first_has_stored(start, draft):
+    first, second = (start(is_mla=True, draft=draft, tp=(rank, 2)) for rank in range(2))
     values = first.store(KEYS[:1], [0])
     assert second.load(KEYS[:1], [4]) == 1 and second.pages([4]) == values
+
+
+@pytest.mark.parametrize("interface_v1", [1, 0])
+def test_tr10_with_mla_and_a_draft_model_with_mha_each_rank_loads_its_own_pages(start, interface_v1):
+    ranks = [start(draft=MHA_DRAFT, tp=(rank, 2), settings={"interface_v1": interface_v1}) for rank in range(2)]
+    values = [rank.store(KEYS[:2], [3, 0]) for rank in ranks]
+    assert values[0] != values[1]
+    assert [rank.load(KEYS[:2], [4, 6]) for rank in ranks] == [2, 2]
+    assert [rank.pages([4, 6]) == own for rank, own in zip(ranks, values)] == [True, True]
 
 
 @pytest.mark.parametrize("damage", ["removed", "cut"])

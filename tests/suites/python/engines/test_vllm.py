@@ -47,7 +47,7 @@ class Engine:
 
     def step(self):
         """Ends a step of the scheduler. Returns whether all jobs have ended."""
-        self.manager.on_schedule_end(ScheduleEndContext((), ()))
+        self.manager.on_schedule_end(ScheduleEndContext((), (), ()))
         return not self.manager.has_pending_work()
 
     def compute(self, keys):
@@ -68,13 +68,23 @@ class Engine:
         until("a step", self.step)
         return values
 
+    def plan_load(self, keys):
+        """Returns a request whose chunks the tier is to load at the end of this step."""
+        request = self.request()
+        until("hits", lambda: self.step() and {self.manager.lookup(key, request) for key in keys} == {LookupResult.HIT_PENDING})
+        assert self.manager.commit_hits(keys, request)
+        return request
+
     def load(self, keys, request=None):
         """Looks keys up until each is a hit or a miss. Returns what the GPU would get, or `None`."""
         request = request or self.request()
 
         def is_decided():
             self.step()
-            return all(self.manager.lookup(key, request) in (LookupResult.HIT, LookupResult.MISS) for key in keys)
+            results = {key: self.manager.lookup(key, request) for key in keys}
+            if LookupResult.RETRY not in results.values():
+                self.manager.commit_hits([key for key in keys if results[key] is not LookupResult.MISS], request)
+            return set(results.values()) <= {LookupResult.HIT, LookupResult.MISS}
 
         until("a hit or a miss of each key", is_decided)
         hits = [key for key in keys if self.manager.lookup(key, request) is LookupResult.HIT]
@@ -173,11 +183,33 @@ def test_tr10_a_chunk_that_cannot_be_read_is_stored_again(start, client, directo
     assert start().load(KEYS[:1]) == values
 
 
+def test_tr10_a_load_that_gets_no_memory_ends_and_leaves_its_chunk(start):
+    values = start().store(KEYS[:1])
+    engine = start()
+    request = engine.plan_load(KEYS[:1])
+    # The GPU begins to write to all memory before the step ends.
+    others, writer = [make_offload_key(bytes([at]) * 32, 0) for at in range(len(engine.memory()))], engine.request()
+    assert list(engine.manager.prepare_store(others, writer, trigger=StoreTrigger.ON_COMPUTE).keys_to_store) == others
+    assert not engine.step() and engine.tier.has_pending_work()
+    assert engine.load(KEYS[:1], request) == [None] and not engine.tier.has_pending_work()
+    engine.manager.complete_store(others, writer, trigger=StoreTrigger.ON_COMPUTE, success=False)
+    assert engine.load(KEYS[:1]) == values
+
+
+@pytest.mark.parametrize("computed", [1, 2])
+def test_tr10_a_load_skips_the_chunks_that_were_computed_meanwhile(start, computed):
+    values = start().store(KEYS[:2])
+    engine = start()
+    request = engine.plan_load(KEYS[:2])
+    values[:computed] = engine.compute(KEYS[:computed])
+    assert engine.load(KEYS[:2], request) == values
+    until("the end of all jobs", engine.step)
+
+
 def test_tr10_the_scheduler_never_waits_for_the_cluster(start):
     values = start().store(KEYS[:1])
     engine = start()
-    request = engine.request()
-    until("a hit", lambda: engine.step() and engine.tier.lookup(KEYS[0], request) is LookupResult.HIT)
+    request = engine.plan_load(KEYS[:1])
     with paused("meta", "storage"):
         values += engine.compute(KEYS[1:2])
         for _ in range(10):

@@ -1,13 +1,19 @@
-"""A storage backend for the hierarchical cache of SGLang 0.5. docs/use/serving.md has the command line."""
+"""A storage backend for the hierarchical cache of SGLang 1.0. docs/use/serving.md has the command line."""
 
 import ctypes
 from typing import Any
 
 import torch
+from sglang.version import __version__
+
+from penstock.engines._versions import require_version
+
+# Other versions may lack what is imported below.
+require_version("SGLang", __version__, supported="1.0")
+
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.pool_host import HostKVCache
-from sglang.srt.runtime_context import get_model, get_serving
-from sglang.version import __version__
+from sglang.srt.runtime_context import get_model, get_serving, get_spec
 
 from penstock.client import Client
 from penstock.engines._keys import key_prefix
@@ -23,6 +29,15 @@ MODEL_ARGUMENTS = (
     "kv_cache_dtype",
     "quantization",
     "quantization_param_path",
+)
+# With speculative decoding, a page can have the keys and values of the draft model too.
+DRAFT_ARGUMENTS = (
+    "speculative_algorithm",
+    "speculative_draft_model_path",
+    "speculative_draft_model_revision",
+    "speculative_draft_model_quantization",
+    "speculative_draft_kv_cache_dtype",
+    "speculative_draft_load_format",
 )
 
 
@@ -56,19 +71,19 @@ class HiCachePenstock(HiCacheStorage):
         pool, config, model = mem_pool_host, self._config, get_model()
         self._parts = [""]
         if self._settings.get("interface_v1"):
-            pointers, _ = pool.get_page_buffer_meta(torch.arange(pool.page_size))
-            self._parts = [f"-{part}" for part in range(len(pointers))]
+            self._parts = [f"-{part}" for part in range(_count_parts(pool))]
         self._prefix = key_prefix(
             sglang=__version__,
             namespace=self._settings.get("namespace", ""),
             name=config.model_name,
             model={name: getattr(model, name) for name in MODEL_ARGUMENTS},
+            draft={name: getattr(get_spec(), name) for name in DRAFT_ARGUMENTS},
             # The format `dummy` gives the model random weights.
             weights=(get_serving().weight_version, model.load_format == "dummy"),
             pool=(type(pool).__name__, pool.layout, pool.dtype, pool.page_size, pool.size_per_token),
             layers=(pool.start_layer, pool.end_layer),
-            # With MLA, all ranks have the same pages, and only the first stores them.
-            tp=(0 if config.is_mla_model else config.tp_rank, config.tp_size),
+            # With MLA, all ranks have the same pages, unless these contain the heads of a draft model with MHA.
+            tp=(None if config.is_rank_replicated else config.tp_rank, config.tp_size),
             pp=(config.pp_rank, config.pp_size),
             cp=(config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
         )
@@ -136,6 +151,15 @@ class HiCachePenstock(HiCacheStorage):
     def _by_page(self, results: list[bool]) -> list[bool]:
         count = len(self._parts)
         return [all(results[start : start + count]) for start in range(0, len(results), count)]
+
+
+def _count_parts(pool: HostKVCache) -> int:
+    """The number of contiguous parts of each page."""
+    if pool.stores_page_envelope:
+        # The pools of `--enable-unified-memory` have no address for a page that is not allocated yet.
+        return 1
+    pointers, _ = pool.get_page_buffer_meta(torch.arange(pool.page_size))
+    return len(pointers)
 
 
 def _unsupported(pool: str) -> NotImplementedError:

@@ -1,9 +1,16 @@
-"""A secondary tier for the offloading connector of vLLM 0.35. docs/use/serving.md has the command line."""
+"""A secondary tier for the offloading connector of vLLM 0.36. docs/use/serving.md has the command line."""
 
 import dataclasses
 from collections.abc import Iterable
 from itertools import compress
 from typing import Any
+
+from vllm.version import __version__
+
+from penstock.engines._versions import require_version
+
+# Other versions may lack what is imported below.
+require_version("vLLM", __version__, supported="0.36")
 
 from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
 from vllm.v1.kv_offload.base import (
@@ -14,8 +21,7 @@ from vllm.v1.kv_offload.base import (
     ReqContext,
     ScheduleEndContext,
 )
-from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
-from vllm.version import __version__
+from vllm.v1.kv_offload.tiering.base import JobResult, ParentContext, SecondaryTierManager, TransferJob
 
 from penstock._batches import log
 from penstock.engines._keys import key_prefix
@@ -33,7 +39,7 @@ class PenstockTier(SecondaryTierManager):
     def __init__(
         self,
         offloading_spec: OffloadingSpec,
-        primary_kv_view: memoryview,
+        parent_ctx: ParentContext,
         tier_type: str,
         *,
         directory: str,
@@ -46,7 +52,7 @@ class PenstockTier(SecondaryTierManager):
         **common: Any,
     ) -> None:
         """`common` has the settings of all tiers, such as `access_mode`."""
-        super().__init__(offloading_spec, primary_kv_view, tier_type, **common)
+        super().__init__(offloading_spec, parent_ctx, tier_type, **common)
         self.locality = Locality(locality)
         config = offloading_spec.config
         parallel = config.parallel
@@ -68,6 +74,7 @@ class PenstockTier(SecondaryTierManager):
         self._store = Store(directory, cluster, overwrite=False, max_bytes=max_bytes, max_age=max_age)
         self._lookups = _Lookups(self, lookup_timeout)
         self._jobs: list[tuple[TransferJob, Batch]] = []
+        self._skipped_loads: list[JobResult] = []
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
         is_found = self._lookups.lookup(key, req_context)
@@ -86,6 +93,11 @@ class PenstockTier(SecondaryTierManager):
         self._jobs.append((job_metadata, batch))
 
     def submit_load(self, job_metadata: TransferJob) -> None:
+        # This allocates the memory of the job. It needs the manager's lock, which vLLM holds during this call.
+        if not job_metadata.materialize():
+            # The memory is full. vLLM computes the chunks instead, and expects a success from the tier.
+            self._skipped_loads.append(JobResult(job_metadata.job_id, success=True))
+            return
         batch = self._store.start_get(self._keys(job_metadata.keys), self._chunks(job_metadata))
         self._jobs.append((job_metadata, batch))
 
@@ -95,10 +107,11 @@ class PenstockTier(SecondaryTierManager):
         for job, batch in self._jobs:
             (ended if batch.has_ended() else running).append((job, batch))
         self._jobs = running
-        return [self._finish(job, batch) for job, batch in ended]
+        skipped, self._skipped_loads = self._skipped_loads, []
+        return skipped + [self._finish(job, batch) for job, batch in ended]
 
     def has_pending_work(self) -> bool:
-        return bool(self._jobs)
+        return bool(self._jobs or self._skipped_loads)
 
     def drain_jobs(self) -> None:
         for _, batch in self._jobs:
