@@ -110,6 +110,13 @@ def test_names(fs, directory, mounted):
     assert not fs.exists(f"{directory}/a")
 
 
+def test_mv_takes_the_arguments_of_fsspec_by_position(fs, directory):
+    fs.pipe_file(f"{directory}/a/b/file", b"content")
+    fs.mv(f"{directory}/a", f"{directory}/second", True)
+    fs.mv(f"{directory}/second", f"{directory}/third", True, None)
+    assert fs.find(directory) == [f"{directory}/third/b/file"]
+
+
 def test_a_transaction_publishes_its_files_at_the_end(fs, directory):
     with fs.transaction:
         with fs.open(f"{directory}/file", "wb") as file:

@@ -14,6 +14,7 @@ from multiprocessing.shared_memory import SharedMemory
 import hf3fs_py_usrbio
 import pytest
 from hf3fs_fuse import io as h3io
+from hf3fs_fuse.fuse import get_mount_point
 
 CONTENT = os.urandom(5_000_000)
 PAGE = 65536
@@ -220,6 +221,14 @@ def test_operations_on_files(path, mount, mounted):
     assert (mounted / "second").read_bytes() == expected
     with open(path, "rb") as file:
         assert h3io.force_fsync(file.fileno()) == 0
+
+
+def test_the_mount_point_of_a_path_is_a_real_path(path, mount, mounted, tmp_path):
+    (tmp_path / "link").symlink_to(mount)
+    for inside in path, mounted / "new/file", mount, tmp_path / "link" / mounted.name:
+        assert get_mount_point(inside) == os.path.realpath(mount)
+    with pytest.raises(ValueError, match="/dev/null is not on a mount"):
+        get_mount_point("/dev/null")
 
 
 def test_a_child_makes_its_own_ring(path, mount):

@@ -83,6 +83,14 @@ class PenstockFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def modified(self, path: str) -> datetime:
         return datetime.fromtimestamp(self.info(path)["mtime"], tz=timezone.utc)
 
+    def ukey(self, path: str) -> str:
+        """Identifies a version of a file, for the caches of fsspec.
+
+        The default is a hash of `info`, which stays the same if a program overwrites a file and restores its time.
+        """
+        found = self.client.stat(self._strip_protocol(path))
+        return f"{found.st_ino}-{found.st_size}-{found.st_mtime_ns}-{found.st_ctime_ns}"
+
     def mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
         path = self._strip_protocol(path)
         if create_parents:
@@ -109,7 +117,10 @@ class PenstockFileSystem(AbstractFileSystem):  # type: ignore[misc]
             except IsADirectoryError:
                 remove_directory(found)
 
-    def mv(self, path1: str, path2: str, **kwargs: Any) -> None:
+    def mv(
+        self, path1: str, path2: str, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any
+    ) -> None:
+        """Renames a file or a directory. As on a local disk, `recursive` and `maxdepth` have no effect."""
         path1, path2 = self._strip_protocol(path1), self._strip_protocol(path2)
         if self.isdir(path2):
             path2 = f"{path2.rstrip('/')}/{path1.rsplit('/', 1)[-1]}"
