@@ -12,7 +12,7 @@ use super::files;
 
 /// For each crate, the crates of this workspace that it may use. All crates may use `types` and
 /// `common`, except these two themselves.
-const ALLOWED: [(&str, &[&str]); 36] = [
+const ALLOWED: [(&str, &[&str]); 37] = [
     ("types", &[]),
     // Memory that is shared with other processes. `ring` uses it too.
     ("mapping", &[]),
@@ -120,6 +120,8 @@ const ALLOWED: [(&str, &[&str]); 36] = [
         "python",
         &["types", "common", "client", "discovery", "files", "ring"],
     ),
+    // `penstock sync`. It uses only system calls, so that it works on any file system.
+    ("tree-sync", &[]),
     // The `penstock` program: the roles, and the code to connect to a cluster.
     (
         "cli",
@@ -138,6 +140,7 @@ const ALLOWED: [(&str, &[&str]); 36] = [
             "fuse",
             "ring",
             "handover",
+            "tree-sync",
         ],
     ),
     // A substitute for an external library.
@@ -209,7 +212,7 @@ const CONFINED: [(&str, &[&str]); 9] = [
     ("fuse-abi", &["fuse-session"]),
     ("io-uring", &["engine"]),
     ("object_store", &["mover"]),
-    ("clap", &["cli", "csi"]),
+    ("clap", &["cli", "csi", "tree-sync"]),
     ("tonic", &["csi"]),
     ("pyo3", &["python"]),
 ];

@@ -3,9 +3,11 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 23] = [
+const UNSAFE_ALLOWED: [&str; 24] = [
     // adjtimex(2).
     "cli/src/doctor/host.rs",
+    // The result of close(2).
+    "cli/sync/src/system.rs",
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",
