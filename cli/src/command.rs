@@ -66,6 +66,8 @@ pub(crate) enum Command {
     Doctor(crate::doctor::DoctorArgs),
     /// Show who causes the load: clients, programs, users, jobs and quota directories.
     Top(TopArgs),
+    /// Copy a directory into the cluster or out of it, exactly and in parallel.
+    Sync(tree_sync::SyncArgs),
     /// Keep a directory as it is now, compare it with that, and go back to it.
     Snapshot(SnapshotArgs),
     /// Copy a file or a directory without copying its data.

@@ -1,11 +1,12 @@
-//! `penstock snapshot`, `clone`, `trash` and `fileset`. They work on paths in a mount, with the
-//! rights of their user.
+//! `penstock snapshot`, `clone`, `trash`, `fileset` and `sync`. They work on paths in a mount, with
+//! the rights of their user.
 
 pub(crate) mod args;
 mod ioctl;
 mod limits;
 mod send;
 mod snapshots;
+pub(crate) mod sync;
 mod trash;
 
 use std::{

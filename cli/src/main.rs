@@ -122,6 +122,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Doctor(args) => doctor::run(&env, &args).await,
         Command::Top(args) => top::run(&env, &args).await,
         Command::Admin(args) => admin::run(&env, &args).await,
+        Command::Sync(args) => filesets::sync::run(&env, &args).await,
         Command::Snapshot(args) => filesets::snapshot(&env, &args).await,
         Command::Clone(args) => filesets::clone(&env, &args).await,
         Command::Trash(args) => filesets::trash(&env, &args).await,

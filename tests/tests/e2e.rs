@@ -64,6 +64,7 @@ mod stolen_mounts;
 mod stolen_servers;
 mod strangers;
 mod surviving_mount;
+mod sync;
 mod two_hosts;
 mod unmounting;
 mod who_does_what;
