@@ -329,6 +329,7 @@ impl Shared {
         asked: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         tokio::select! {
+            biased;
             answer = asked => answer,
             moved = self.routing.moved(holds) => Err(moved.into()),
         }

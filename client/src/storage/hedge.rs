@@ -14,7 +14,7 @@ const SIZES: [usize; 2] = [64 << 10, 1 << 20];
 /// The number of recent reads that are kept for each size class.
 const RECENT: usize = 256;
 /// The percentile is computed again after this many reads.
-const RENEW_EVERY: usize = 16;
+const RENEW_EVERY: usize = 32;
 /// With fewer reads the percentile is not used.
 const RECENT_MIN: usize = 32;
 /// When a read is late while there are too few recent reads.

@@ -161,7 +161,7 @@ impl Admitted<'_> {
     pub(super) async fn overdue(&self, limit: Duration) {
         let Windows { env, usual, .. } = self.windows;
         let Some((_, sent)) = self.ticket else { return };
-        env.sleep_until(sent + limit).await;
+        env.alarm(sent + limit).await;
         while env.now() < sent + limit + 5 * usual.lock().0 {
             env.sleep(limit / 8).await;
         }

@@ -352,7 +352,7 @@ impl Shared {
         let (user, age_s) = entries.first().map_or((0, 0), |it| (it.user, it.age_s));
         let mut senders = Vec::with_capacity(count);
         let mut updates = Vec::with_capacity(count);
-        let mut sources = Vec::new();
+        let mut sources = Vec::with_capacity(count);
         for entry in entries {
             let source = BulkIndex(u16::try_from(sources.len()).unwrap_or(u16::MAX));
             updates.push(UpdateItem {

@@ -25,7 +25,7 @@ mod timeout;
 use std::{
     any::Any,
     fmt,
-    future::{Future, poll_fn},
+    future::{Future, pending, poll_fn},
     io,
     pin::Pin,
     sync::{
@@ -293,11 +293,13 @@ impl Env {
     }
 
     /// Converts a deadline to the clock of the runtime's timers.
+    #[inline]
     fn runtime_time(&self, deadline: Instant) -> Instant {
         self.drift.map_or(deadline, |drift| drift.world(deadline))
     }
 
     /// Whether the code should make this deliberate mistake, see `seeded_with`.
+    #[inline]
     pub fn makes_mistake(&self, mistake: Mistake) -> bool {
         self.shared.mistake == Some(mistake)
     }
@@ -308,6 +310,7 @@ impl Env {
     }
 
     /// Monotonic time.
+    #[inline]
     pub fn now(&self) -> Instant {
         Count::ClockReadings.add();
         let now = Instant::now();
@@ -349,6 +352,12 @@ impl Env {
     /// Sleeps until `deadline`.
     pub async fn sleep_until(&self, deadline: Instant) {
         tokio::time::sleep_until(self.runtime_time(deadline)).await;
+    }
+
+    /// Like `sleep_until`, for a pause that is nearly always dropped before its end. That costs
+    /// less with this function.
+    pub async fn alarm(&self, deadline: Instant) {
+        let _elapsed = self.timeout_at(deadline, pending::<()>()).await;
     }
 
     /// Runs `future` for at most `limit`. The result is `Elapsed` when the limit is reached.
@@ -473,7 +482,6 @@ impl Env {
             Some(meter) => metered(meter.clone(), future),
             None => future,
         });
-        io_threads::note_work();
         Task { name, handle }
     }
 

@@ -289,7 +289,7 @@ impl RoutingCache {
     /// hangs.
     pub async fn moved(&self, holds: impl Fn(&RoutingInfo) -> bool) -> Status {
         let env = &self.0.env;
-        env.sleep(SOON).await;
+        env.alarm(env.now() + SOON).await;
         let mut maps = self.subscribe();
         let told = maps.wait_for(|map| !holds(map));
         // This cannot fail, because the sender exists as long as `self`.

@@ -1,12 +1,13 @@
-//! One timer for all distant deadlines of a busy thread (protocol BA8).
+//! One timer for all deadlines of a busy thread that are not due yet (protocol BA8).
 //!
 //! Nearly all requests end long before their deadline, and a timer of the runtime costs each of
-//! them several hundred instructions. So a thread that makes many timers only lists the wakers of
-//! their tasks. At the next tick, those that are still listed are woken and take a timer of the
-//! runtime. A deadline is listed only if it lies a whole period behind that tick, so it is as exact
-//! as any other.
+//! them about a thousand instructions. If it is the earliest one, tokio also wakes its own thread
+//! with two system calls. So a thread that makes many timers only lists the wakers of their tasks.
+//! At the next tick, those that are still listed are woken and take a timer of the runtime. A
+//! deadline is listed only if it lies behind that tick, so it is as exact as any other.
 //!
-//! The ticks end with the first period in which nothing was listed, so an idle thread has none.
+//! Distant deadlines have slow ticks, and near ones have fast ticks. The ticks end with the first
+//! period without a deadline, so an idle thread has none.
 
 use std::{cell::RefCell, mem, sync::Arc, task::Waker, time::Duration};
 
@@ -18,10 +19,14 @@ use tokio::{
 
 use crate::{counts::Count, sync::Mutex};
 
-/// The time between two ticks.
-const PERIOD: Duration = Duration::from_millis(50);
-/// A thread is busy if it has this many deadlines within one period.
-const BUSY_FROM: u32 = 32;
+/// The time between two slow ticks.
+const SLOW: Duration = Duration::from_millis(50);
+/// The time between two fast ticks. It is shorter than the time after which a read asks a second
+/// replica.
+const FAST: Duration = Duration::from_millis(4);
+/// A tick costs as much as a few timers, so ticks begin with this many deadlines in one period.
+const SLOW_FROM: u32 = 8;
+const FAST_FROM: u32 = 2;
 
 thread_local! {
     /// I/O threads have theirs in `io_threads`, where the threads that enter them find it.
@@ -30,11 +35,24 @@ thread_local! {
 
 /// The deadlines of one thread.
 #[derive(Debug)]
-pub(super) enum Deadlines {
+pub(super) struct Deadlines {
+    distant: Load,
+    near: Load,
+}
+
+/// Whether a thread has enough deadlines of one kind for ticks.
+#[derive(Debug)]
+enum Load {
     /// How many deadlines it has had, and since when.
     Calm(u32, Option<Instant>),
     /// Only tasks of this runtime may be listed, because another one may not be running.
     Busy(Id, Arc<Mutex<List>>),
+}
+
+/// Why a deadline is not listed.
+enum NotListed {
+    NoTicks,
+    TooNear,
 }
 
 #[derive(Debug)]
@@ -42,9 +60,9 @@ pub(super) struct List {
     wakers: Slab<Waker>,
     /// The number of ticks so far.
     ticks: u64,
-    /// The earliest deadline that can be listed. `None` after the last tick.
+    /// The next tick, and so the earliest deadline that can be listed. `None` after the last one.
     horizon: Option<Instant>,
-    /// Whether something was listed since the last tick.
+    /// Whether there was a deadline since the last tick.
     is_used: bool,
 }
 
@@ -97,37 +115,69 @@ impl Drop for Listed {
 }
 
 impl Deadlines {
-    pub(super) const NONE: Self = Self::Calm(0, None);
+    pub(super) const NONE: Self = Self {
+        distant: Load::NONE,
+        near: Load::NONE,
+    };
 
     /// `None` if the deadline needs a timer of the runtime.
     pub(super) fn list(&mut self, deadline: Instant, waker: &Waker) -> Option<Listed> {
         let runtime = Handle::current();
+        match self.distant.list(&runtime, deadline, waker) {
+            Ok(listed) => return Some(listed),
+            Err(NotListed::NoTicks) => self.distant.count(&runtime, SLOW, SLOW_FROM),
+            Err(NotListed::TooNear) => match self.near.list(&runtime, deadline, waker) {
+                Ok(listed) => return Some(listed),
+                Err(NotListed::NoTicks) => self.near.count(&runtime, FAST, FAST_FROM),
+                Err(NotListed::TooNear) => {}
+            },
+        }
+        None
+    }
+}
+
+impl Load {
+    const NONE: Self = Self::Calm(0, None);
+
+    fn list(
+        &self,
+        runtime: &Handle,
+        deadline: Instant,
+        waker: &Waker,
+    ) -> Result<Listed, NotListed> {
+        let Self::Busy(id, shared) = self else {
+            return Err(NotListed::NoTicks);
+        };
+        let mut list = shared.lock();
+        let horizon = list.horizon.filter(|_| *id == runtime.id());
+        let horizon = horizon.ok_or(NotListed::NoTicks)?;
+        // Near deadlines reach the fast ticks only while there are slow ones.
+        list.is_used = true;
+        if deadline < horizon {
+            return Err(NotListed::TooNear);
+        }
+        Ok(Listed {
+            list: shared.clone(),
+            ticks: list.ticks,
+            key: list.wakers.insert(waker.clone()),
+        })
+    }
+
+    /// Counts a deadline for which there were no ticks, and starts them if there are enough.
+    fn count(&mut self, runtime: &Handle, period: Duration, enough: u32) {
         match self {
-            Self::Busy(id, shared) => {
-                let mut list = shared.lock();
-                if let Some(horizon) = list.horizon.filter(|_| *id == runtime.id()) {
-                    list.is_used |= deadline >= horizon;
-                    return (deadline >= horizon).then(|| Listed {
-                        list: shared.clone(),
-                        ticks: list.ticks,
-                        key: list.wakers.insert(waker.clone()),
-                    });
-                }
-                drop(list);
-                *self = Self::NONE;
-            }
-            Self::Calm(count @ ..BUSY_FROM, _) => *count += 1,
+            Self::Busy(..) => *self = Self::NONE,
+            Self::Calm(count, _) if *count + 1 < enough => *count += 1,
             Self::Calm(_, since) => {
                 Count::ClockReadings.add();
                 let now = Instant::now();
-                *self = if since.is_some_and(|since| now < since + PERIOD) {
-                    Self::Busy(runtime.id(), Ticks::start(&runtime, now))
+                *self = if since.is_some_and(|since| now < since + period) {
+                    Self::Busy(runtime.id(), Ticks::start(runtime, now + period, period))
                 } else {
                     Self::Calm(0, Some(now))
                 };
             }
         }
-        None
     }
 }
 
@@ -135,28 +185,28 @@ impl Deadlines {
 struct Ticks(Arc<Mutex<List>>);
 
 impl Ticks {
-    fn start(runtime: &Handle, now: Instant) -> Arc<Mutex<List>> {
+    fn start(runtime: &Handle, first: Instant, period: Duration) -> Arc<Mutex<List>> {
         let list = Arc::new(Mutex::new(List {
             wakers: Slab::new(),
             ticks: 0,
-            horizon: Some(now + 2 * PERIOD),
+            horizon: Some(first),
             is_used: false,
         }));
-        let task: super::Boxed<()> = Box::pin(Self(list.clone()).run(now + PERIOD));
+        let task: super::Boxed<()> = Box::pin(Self(list.clone()).run(first, period));
         drop(runtime.spawn(task));
         list
     }
 
-    async fn run(self, mut next: Instant) {
+    async fn run(self, mut next: Instant, period: Duration) {
         loop {
             sleep_until(next).await;
-            next = Instant::now() + PERIOD;
+            next = Instant::now() + period;
             let woken = {
                 let mut list = self.0.lock();
                 if !mem::take(&mut list.is_used) {
                     return;
                 }
-                list.tick(Some(next + PERIOD))
+                list.tick(Some(next))
             };
             woken.into_iter().for_each(Waker::wake);
         }

@@ -9,13 +9,12 @@ use std::{
     fmt, io,
     sync::{Arc, OnceLock},
     thread,
-    time::Duration,
 };
 
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{Notify, oneshot},
+    sync::oneshot,
     task::AbortHandle,
 };
 
@@ -29,9 +28,6 @@ const THREADS_MAX: usize = 64;
 /// the kernel's queue of FUSE requests cannot keep more of them busy.
 const ENTERED_MAX: usize = 8;
 
-/// See `tick`. It is shorter than the time after which a read asks a second replica.
-const TICK: Duration = Duration::from_millis(4);
-
 thread_local! {
     /// Set on an I/O thread, and on a thread that has entered one.
     static THIS: RefCell<Option<Arc<This>>> = const { RefCell::new(None) };
@@ -43,7 +39,6 @@ thread_local! {
 pub(super) struct This {
     number: usize,
     shared_runtime: Handle,
-    has_work: Notify,
     pub(super) deadlines: Mutex<Deadlines>,
 }
 
@@ -70,20 +65,6 @@ pub fn is_io_thread() -> bool {
 /// The shared runtime, if this is an I/O thread.
 pub(super) fn shared_runtime() -> Option<Handle> {
     with_this(|this| this.shared_runtime.clone())
-}
-
-/// Notes that this thread has started a task.
-pub(super) fn note_work() {
-    with_this(|this| this.has_work.notify_one());
-}
-
-/// Keeps a short timer running while the thread has work. Otherwise the time limit of each request
-/// would be the earliest one, for which tokio wakes its own thread with two system calls.
-async fn tick(has_work: &Notify) {
-    loop {
-        has_work.notified().await;
-        tokio::time::sleep(TICK).await;
-    }
 }
 
 /// Threads with a runtime each, whose tasks never move to another thread. A process has one set of
@@ -116,7 +97,6 @@ impl IoThread {
         let this = Arc::new(This {
             number,
             shared_runtime: Handle::current(),
-            has_work: Notify::new(),
             deadlines: Mutex::new(Deadlines::NONE),
         });
         let own = this.clone();
@@ -130,15 +110,9 @@ impl IoThread {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            work_for(Some(own.clone()));
+            work_for(Some(own));
             drop(started.send(Ok(runtime.handle().clone())));
-            runtime.block_on(async {
-                tokio::select! {
-                    biased;
-                    _ = ended => {}
-                    () = tick(&own.has_work) => {}
-                }
-            });
+            let _ended = runtime.block_on(ended);
         };
         let name = format!("io-{number}");
         thread::Builder::new().name(name).spawn(run)?;

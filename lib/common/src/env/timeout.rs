@@ -1,9 +1,14 @@
 //! Time limits that get a timer only when their work has to wait. Most work ends in its first poll.
+//!
+//! A limit gets no timer either while it lies within an earlier limit of the same task. That one
+//! wakes the task first. If the work goes on afterwards, it is polled again, and takes its timer
+//! then.
 
 use std::{
+    cell::Cell,
     mem,
     pin::{Pin, pin},
-    task::{Context, Poll},
+    task::{Context, Poll, RawWakerVTable},
     time::Duration,
 };
 
@@ -18,6 +23,38 @@ pub(super) enum Limit {
     At(Instant),
     /// This long after it has first had to wait.
     After(Duration),
+}
+
+/// Identifies a waker, as `Waker::will_wake` does.
+type WakerId = (*const (), *const RawWakerVTable);
+
+thread_local! {
+    /// During a poll, the earliest limit around it, and what that limit wakes.
+    static OUTER: Cell<Option<(Instant, WakerId)>> = const { Cell::new(None) };
+}
+
+/// Restores `OUTER`, also after a panic.
+struct Restore(Option<(Instant, WakerId)>);
+
+impl Drop for Restore {
+    #[inline]
+    fn drop(&mut self) {
+        OUTER.set(self.0);
+    }
+}
+
+/// Makes a limit known to the work within it. Also returns the limit around it in the same task.
+#[inline]
+fn enter(limit: Limit, context: &Context<'_>) -> (Restore, Option<Instant>) {
+    let waker: WakerId = (context.waker().data(), context.waker().vtable());
+    let before = OUTER.get();
+    let outer = before.filter(|it| it.1 == waker).map(|it| it.0);
+    if let Limit::At(deadline) = limit
+        && outer.is_none_or(|outer| deadline < outer)
+    {
+        OUTER.set(Some((deadline, waker)));
+    }
+    (Restore(before), outer)
 }
 
 pin_project_lite::pin_project! {
@@ -53,10 +90,15 @@ impl<F: Future> Future for Timeout<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
+        let (_restore, outer) = enter(*this.limit, context);
         if let Poll::Ready(result) = this.work.poll(context) {
             return Poll::Ready(Ok(result));
         }
-        let (deadline, may_be_listed) = (this.limit.deadline(), mem::take(this.may_be_listed));
+        let deadline = this.limit.deadline();
+        if outer.is_some_and(|outer| outer < deadline) {
+            return Poll::Pending;
+        }
+        let may_be_listed = mem::take(this.may_be_listed);
         poll_timer(this.timer, this.listed, may_be_listed, deadline, context).map(|()| Err(Elapsed))
     }
 }
@@ -113,6 +155,29 @@ mod tests {
     fn work_that_ends_at_once_needs_no_runtime_and_so_no_timer() {
         let limited = Env::real().timeout(Duration::ZERO, async { 7 });
         assert_eq!(limited.now_or_never(), Some(Ok(7)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_limit_within_an_earlier_one_still_ends_at_its_own_time() {
+        let (env, second) = (Env::seeded(1), Duration::from_secs(1));
+        let (began, never) = (env.now(), std::future::pending::<()>);
+        let mut inner = pin!(env.timeout_at(began + 2 * second, never()));
+        let outer = env.timeout_at(began + second, &mut inner).await;
+        assert!(outer.is_err() && inner.timer.is_none());
+        assert_eq!((inner.await, env.now() - began), (Err(Elapsed), 2 * second));
+    }
+
+    /// A set polls only those of its futures that were woken.
+    #[tokio::test(start_paused = true)]
+    async fn a_limit_with_a_waker_of_its_own_does_not_rely_on_the_one_around_it() {
+        use futures::{StreamExt as _, stream::FuturesUnordered};
+        let (env, second) = (Env::seeded(1), Duration::from_secs(1));
+        let (began, never) = (env.now(), std::future::pending::<()>);
+        let limits = [2, 3].map(|it| env.timeout_at(began + it * second, never()));
+        let mut set = FuturesUnordered::from_iter(limits);
+        assert!(env.timeout_at(began + second, set.next()).await.is_err());
+        assert_eq!(set.next().await, Some(Err(Elapsed)));
+        assert_eq!(env.now() - began, 2 * second);
     }
 
     #[tokio::test]

@@ -10,15 +10,20 @@ use crate::env::{Elapsed, Env};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// How many wakers the list of this thread has. `None` without ticks.
-fn listed() -> Option<usize> {
-    THREAD.with_borrow(|thread| match thread {
-        Deadlines::Busy(_, list) => {
+/// How many wakers wait for the next tick. `None` without ticks.
+fn count(load: &Load) -> Option<usize> {
+    match load {
+        Load::Busy(_, list) => {
             let list = list.lock();
             list.horizon.map(|_| list.wakers.len())
         }
-        Deadlines::Calm(..) => None,
-    })
+        Load::Calm(..) => None,
+    }
+}
+
+/// The same for the slow ticks of this thread.
+fn listed() -> Option<usize> {
+    THREAD.with_borrow(|thread| count(&thread.distant))
 }
 
 /// Begins time limits and drops them, as requests do that end in time.
@@ -36,7 +41,7 @@ fn runtime() -> Runtime {
 #[tokio::test(start_paused = true)]
 async fn each_limit_ends_at_its_own_time() {
     let env = &Env::real();
-    work(env, 3 * BUSY_FROM).await;
+    work(env, 3 * SLOW_FROM).await;
     let waits = (0..2000).map(|number| async move {
         env.sleep(number % 173 * MS).await;
         let (began, limit) = (env.now(), (1 + number * 7 % 401) * MS);
@@ -44,7 +49,7 @@ async fn each_limit_ends_at_its_own_time() {
         assert_eq!(env.now() - began, limit);
     });
     let look = async {
-        env.sleep(PERIOD * 3 / 2).await;
+        env.sleep(SLOW * 3 / 2).await;
         assert!(listed().unwrap() > 100);
     };
     tokio::join!(join_all(waits), look);
@@ -53,21 +58,21 @@ async fn each_limit_ends_at_its_own_time() {
 #[tokio::test(start_paused = true)]
 async fn only_a_busy_thread_has_ticks_and_ended_work_leaves_nothing() {
     let env = Env::real();
-    for _ in 0..3 * BUSY_FROM {
+    for _ in 0..3 * SLOW_FROM {
         work(&env, 1).await;
-        env.sleep(PERIOD / 10).await;
+        env.sleep(SLOW / 4).await;
         assert_eq!(listed(), None);
     }
-    work(&env, 3 * BUSY_FROM).await;
+    work(&env, 3 * SLOW_FROM).await;
     assert_eq!(listed(), Some(0));
-    env.sleep(3 * PERIOD).await;
+    env.sleep(3 * SLOW).await;
     assert_eq!(listed(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_limit_that_moves_to_another_task_wakes_that_one() {
     let env = Env::real();
-    work(&env, 3 * BUSY_FROM).await;
+    work(&env, 3 * SLOW_FROM).await;
     let (began, mut limit) = (env.now(), Box::pin(env.timeout(500 * MS, pending::<()>())));
     assert!(poll!(&mut limit).is_pending());
     assert_eq!(listed(), Some(1));
@@ -78,7 +83,7 @@ async fn a_limit_that_moves_to_another_task_wakes_that_one() {
 #[test]
 fn a_limit_does_not_depend_on_a_runtime_that_stands_still() {
     let (env, first, second) = (Env::real(), runtime(), runtime());
-    first.block_on(work(&env, 3 * BUSY_FROM));
+    first.block_on(work(&env, 3 * SLOW_FROM));
     assert_eq!(listed(), Some(0));
     second.block_on(async {
         let limit = env.timeout(500 * MS, pending::<()>());
@@ -89,6 +94,23 @@ fn a_limit_does_not_depend_on_a_runtime_that_stands_still() {
 
 #[tokio::test(start_paused = true)]
 async fn a_simulation_does_not_depend_on_what_its_thread_did_before() {
-    work(&Env::seeded(1), 3 * BUSY_FROM).await;
+    work(&Env::seeded(1), 3 * SLOW_FROM).await;
     assert_eq!(listed(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn near_limits_have_fast_ticks_only_while_there_are_any() {
+    let env = Env::real();
+    let near = || THREAD.with_borrow(|thread| count(&thread.near));
+    work(&env, 3 * SLOW_FROM).await;
+    assert_eq!(near(), None);
+    for _ in 0..3 * FAST_FROM {
+        assert!(poll!(pin!(env.timeout(5 * MS, pending::<()>()))).is_pending());
+    }
+    let (began, mut limit) = (env.now(), pin!(env.timeout(5 * MS, pending::<()>())));
+    assert!(poll!(&mut limit).is_pending());
+    assert_eq!(near(), Some(1));
+    assert_eq!((limit.await, env.now() - began), (Err(Elapsed), 5 * MS));
+    env.sleep(3 * FAST).await;
+    assert_eq!(near(), None);
 }
