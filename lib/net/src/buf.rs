@@ -38,6 +38,15 @@ impl Bulk {
     }
 }
 
+/// What a handler does after its pushes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// It returns without waiting for anything, so they can share a system call with its reply.
+    Reply,
+    /// Anything else.
+    Unknown,
+}
+
 /// Bytes that a server puts into a destination of a call.
 #[derive(Debug)]
 pub struct Push {

@@ -29,7 +29,7 @@ use types::{
 
 use self::mem::MemNetwork;
 use crate::{
-    buf::{Bulk, Push},
+    buf::{Bulk, Next, Push},
     cluster_mark::ClusterMark,
     config::NetConfig,
     frame::Position,
@@ -310,7 +310,12 @@ pub(crate) trait BulkAccess: Send + Sync {
     /// Waits until this many bytes may be sent to the client, at most until the request's deadline.
     fn permit_push(&self, bytes: usize) -> Soon<'_, Result<PushPermit, Status>>;
     /// The caller has checked indices and ranges, and that there is at least one push.
-    fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Soon<'_, Result<(), Status>>;
+    fn push(
+        &self,
+        pushes: Vec<Push>,
+        push_permit: PushPermit,
+        next: Next,
+    ) -> Soon<'_, Result<(), Status>>;
     /// False if `lend` returns `None` for all destinations.
     fn may_lend(&self) -> bool {
         false

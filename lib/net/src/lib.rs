@@ -35,7 +35,7 @@ pub use async_trait::async_trait;
 pub use common::buf::{BufPool, RegisteredBuf, SharedBuf};
 
 pub use crate::{
-    buf::{Bulk, Push, RemoteBuf},
+    buf::{Bulk, Next, Push, RemoteBuf},
     config::NetConfig,
     connection::{
         ServeError, Server, Transports,

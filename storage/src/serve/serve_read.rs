@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common::env::{Instant, Mistake};
 use engine::{EngineError, ReadVersion};
-use net::{Incoming, Push, SharedBuf};
+use net::{Incoming, Next, Push, SharedBuf};
 use role::{OPERATION_COST, Permit};
 use types::{
     capability::Right,
@@ -243,7 +243,7 @@ async fn take(
         checksum: out.checksum,
     };
     incoming
-        .push_all(push_permit, vec![push_of(item, out.data)])
+        .push_all(push_permit, vec![push_of(item, out.data)], Next::Unknown)
         .await?;
     Ok(Some(done))
 }

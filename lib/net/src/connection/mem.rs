@@ -32,7 +32,7 @@ use types::{
 
 use self::faults::{Cut, Fate, Faults, Leg};
 use crate::{
-    buf::Push,
+    buf::{Next, Push},
     config::NetConfig,
     connection::{
         Accept, Arrived, BulkAccess, Connection, OfProgram, Outgoing, RawReply, RawResults,
@@ -673,7 +673,12 @@ impl BulkAccess for MemBulk {
         Soon::now(Ok(PushPermit::default()))
     }
 
-    fn push(&self, pushes: Vec<Push>, _push_permit: PushPermit) -> Soon<'_, Result<(), Status>> {
+    fn push(
+        &self,
+        pushes: Vec<Push>,
+        _push_permit: PushPermit,
+        _next: Next,
+    ) -> Soon<'_, Result<(), Status>> {
         Soon::now(self.copy(pushes))
     }
 

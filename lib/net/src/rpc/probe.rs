@@ -70,6 +70,7 @@ pub(super) async fn fill(pool: BufPool, incoming: Arc<Incoming>) -> Result<(), S
                 offset: 0,
                 data,
             }],
+            crate::Next::Reply,
         )
         .await
 }

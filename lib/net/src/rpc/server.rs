@@ -28,7 +28,7 @@ use types::{
 };
 
 use crate::{
-    buf::Push,
+    buf::{Next, Push},
     capabilities::Limited,
     connection::{Accept, Arrived, BulkAccess},
     fence::Fence,
@@ -220,7 +220,7 @@ impl Incoming {
             offset,
             data,
         };
-        self.push_all(push_permit, vec![push]).await
+        self.push_all(push_permit, vec![push], Next::Unknown).await
     }
 
     /// Like `push`, for several pushes at once, with a permission from `permit_push` for all of
@@ -232,6 +232,7 @@ impl Incoming {
         &self,
         push_permit: PushPermit,
         mut pushes: Vec<Push>,
+        next: Next,
     ) -> Result<(), Status> {
         for push in &pushes {
             self.check_range(push.destination, push.offset, push.data.len())?;
@@ -241,7 +242,7 @@ impl Incoming {
             return Ok(());
         }
         metrics::pushed(pushes.iter().map(|push| push.data.len()).sum());
-        self.bulk.push(pushes, push_permit).await
+        self.bulk.push(pushes, push_permit, next).await
     }
 
     /// False if `lend` returns `None` for all destinations.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use common::env::{Mistake, pin_with};
 use engine::{PlannedRead, Verify};
-use net::Incoming;
+use net::{Incoming, Next};
 use role::OPERATION_COST;
 use smallvec::SmallVec;
 use types::{
@@ -61,8 +61,13 @@ pub(crate) async fn read_all(node: &Node, request: &ReadRequest, incoming: &Inco
     let longest = request.reads.iter().map(|item| item.length).max();
     let parallel = ((READS_BYTES / longest.unwrap_or(0).max(1)) as usize).clamp(1, READS_PARALLEL);
     let mut groups = plan(node, request, incoming, parallel);
+    let then = if groups.len() == 1 {
+        Next::Reply
+    } else {
+        Next::Unknown
+    };
     let run = async |group| match group {
-        Group::Disk(reads) => read_disk(node, request, incoming, reads).await,
+        Group::Disk(reads) => read_disk(node, request, incoming, reads, then).await,
         Group::Single(number) => {
             let item = &request.reads[usize::from(number)];
             // In a box, because most requests do not need its memory.
@@ -258,6 +263,7 @@ async fn read_disk(
     request: &ReadRequest,
     incoming: &Incoming,
     group: DiskReads,
+    then: Next,
 ) -> Numbered {
     let (parts, pushed) = (group.parts, group.pushed);
     let disk = &parts[0].1.disk;
@@ -312,8 +318,13 @@ async fn read_disk(
         Ok(_permit) => engine.read_planned(group.reads, verify, done).await,
         Err(status) => return fail_all(status),
     }
+    let then = if again.is_empty() {
+        then
+    } else {
+        Next::Unknown
+    };
     if let Some(permit) = permit
-        && let Err(status) = incoming.push_all(permit, pushes).await
+        && let Err(status) = incoming.push_all(permit, pushes, then).await
     {
         return fail_all(status);
     }

@@ -17,11 +17,11 @@ use super::{
     CloseReason,
     connections::{Connections, Peer},
     destinations::Destinations,
-    link::{self, FEW_REQUESTS},
-    writer::OutFrame,
+    link::{self, FEW_REQUESTS, SENDER_BYTES_MAX},
+    writer::{OutFrame, Timing},
 };
 use crate::{
-    buf::{Push, RemoteBuf},
+    buf::{Next, Push, RemoteBuf},
     config::NetConfig,
     connection::{BulkAccess, ReplyTo, check_reply, unreachable},
     frame::{self, FLAG_FAILED, Header, Kind, Position},
@@ -76,7 +76,12 @@ impl BulkAccess for FramedBulk {
         })
     }
 
-    fn push(&self, pushes: Vec<Push>, push_permit: PushPermit) -> Soon<'_, Result<(), Status>> {
+    fn push(
+        &self,
+        pushes: Vec<Push>,
+        push_permit: PushPermit,
+        next: Next,
+    ) -> Soon<'_, Result<(), Status>> {
         if let Some((destinations, memory)) = self.in_memory.as_ref().zip(self.peer.memory.as_ref())
         {
             return Soon::later(async move {
@@ -86,16 +91,21 @@ impl BulkAccess for FramedBulk {
                 memory.start_writes().map_err(|error| self.failed(error))
             });
         }
-        let send = |pushes, permit| match self.frame_of(pushes) {
-            Ok(frame) => self.send(frame.within(permit)),
+        let send = move |pushes, permit, next| match self.frame_of(pushes) {
+            Ok(mut frame) => {
+                if next == Next::Reply && frame.length() <= SENDER_BYTES_MAX {
+                    frame.timing = Timing::WithNext;
+                }
+                self.send(frame.within(permit))
+            }
             Err(status) => Soon::now(Err(status)),
         };
         if pushes.len() == 1 || self.can_join(&pushes) {
-            return send(pushes, push_permit);
+            return send(pushes, push_permit, next);
         }
         Soon::later(async move {
             for (push, permit) in with_permit(pushes, push_permit) {
-                send(vec![push], permit).await?;
+                send(vec![push], permit, Next::Unknown).await?;
             }
             Ok(())
         })
@@ -284,6 +294,7 @@ impl ReplyTo for FramedReply {
         // A client whose memory this server accesses holds the buffers of the request until it gets
         // a reply.
         if self.peer.memory.is_none() {
+            self.peer.link.flush();
             return Soon::now(());
         }
         let late = Status::new(StatusCode::DeadlineExceeded, "the reply is late");

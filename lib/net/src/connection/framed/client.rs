@@ -259,6 +259,7 @@ struct CallGuard<'a> {
     id: u64,
     /// Whether the request is queued, so that the server will get it.
     is_sent: AtomicBool,
+    is_answered: bool,
 }
 
 impl CallGuard<'_> {
@@ -274,7 +275,9 @@ impl CallGuard<'_> {
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        drop(self.end());
+        if !self.is_answered {
+            drop(self.end());
+        }
     }
 }
 
@@ -330,6 +333,7 @@ impl FramedConnection {
             connection: self,
             id,
             is_sent: AtomicBool::new(false),
+            is_answered: false,
         };
         let sent = self
             .shared
@@ -382,7 +386,7 @@ impl FramedConnection {
     /// Waits until the request of a call in the table is sent and answered.
     async fn wait_for_reply(
         &self,
-        guard: CallGuard<'_>,
+        mut guard: CallGuard<'_>,
         sent: Soon<'_, Result<(), Closed>>,
         receiver: oneshot::Receiver<RawReply>,
         deadline: Instant,
@@ -394,7 +398,10 @@ impl FramedConnection {
         };
         let outcome = self.env.timeout_at(deadline, exchange).await;
         match outcome {
-            Ok(Ok(reply)) => reply,
+            Ok(Ok(reply)) => {
+                guard.is_answered = true;
+                reply
+            }
             Ok(Err(_)) => RawReply {
                 result: Err(self.shared.broken()),
                 destinations: Vec::new(),

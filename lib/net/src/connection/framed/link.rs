@@ -25,7 +25,7 @@ use super::{
     CloseReason, Context,
     budget::Progress,
     record_close,
-    writer::{OutFrame, Writer},
+    writer::{OutFrame, Timing, Writer},
 };
 use crate::{
     soon::Soon,
@@ -37,10 +37,14 @@ use crate::{
 pub(super) const FEW_REQUESTS: usize = 4;
 
 /// A longer frame is left to the writer task, because copying it into the socket takes a while.
-const SENDER_BYTES_MAX: usize = 64 << 10;
+pub(super) const SENDER_BYTES_MAX: usize = 64 << 10;
 
 /// How many batches a sender writes at most, when others queue frames meanwhile.
 const SENDER_BATCHES_MAX: usize = 4;
+
+fn is_for_sender(frame: &OutFrame) -> bool {
+    frame.timing == Timing::AtOnce && frame.length() <= SENDER_BYTES_MAX
+}
 
 /// The link is closed.
 #[derive(Clone, Debug)]
@@ -65,7 +69,7 @@ struct LinkState {
     closed: Option<Arc<str>>,
     tasks: Vec<Task<()>>,
     queue: VecDeque<OutFrame>,
-    /// The writer while the queue is empty.
+    /// The writer while no frame has to be written.
     free: Option<Box<Writer>>,
     /// The writer for the writer task. While both are `None`, its owner writes what is queued.
     for_task: Option<Box<Writer>>,
@@ -100,11 +104,25 @@ impl Link {
 
     /// Sends a frame. Waits while the queue is full.
     pub(super) fn send(&self, mut frame: OutFrame) -> Soon<'_, Result<(), Closed>> {
+        if is_for_sender(&frame)
+            && let Some(mut writer) = self.idle_writer()
+        {
+            writer.add(frame);
+            self.write_here(writer);
+            return Soon::now(Ok(()));
+        }
         if self.admit(&mut frame).is_err() {
             return Soon::later(self.send_later(frame));
         }
         self.queue(frame);
         Soon::now(Ok(()))
+    }
+
+    /// The writer, if no frame comes before the next one. That frame then needs no place in the
+    /// queue.
+    fn idle_writer(&self) -> Option<Box<Writer>> {
+        let state = &mut *self.state.lock();
+        state.free.take_if(|_| state.queue.is_empty())
     }
 
     /// Takes the permits of a frame, if the queue has space for it now.
@@ -118,6 +136,7 @@ impl Link {
     }
 
     async fn send_later(&self, mut frame: OutFrame) -> Result<(), Closed> {
+        self.flush();
         if let Some(wanted) = self.bytes_to_count(&frame) {
             let permit = self.queue_bytes.clone().acquire_many_owned(wanted).await;
             let permit = permit.map_err(|_| self.closed())?;
@@ -159,32 +178,43 @@ impl Link {
 
     /// Queues a frame, and makes sure that it is written. The caller has a permit for it.
     fn queue(&self, frame: OutFrame) {
-        let writes = frame.is_sent_at_once && frame.length() <= SENDER_BYTES_MAX;
+        let (writes, waits) = (is_for_sender(&frame), frame.timing == Timing::WithNext);
         let writer = {
             let mut state = self.state.lock();
             if state.closed.is_some() {
                 return;
             }
             state.queue.push_back(frame);
-            state.free.take()
+            state.free.take_if(|_| !waits)
         };
         match writer {
-            Some(writer) if writes => self.write_here(writer),
+            Some(writer) if writes => self.next_batch(writer).map_or((), |it| self.write_here(it)),
             Some(writer) => self.hand_over(writer),
             None => {}
         }
     }
 
-    /// Writes queued frames without waiting.
+    /// Makes sure that frames are written which wait for a next one.
+    pub(super) fn flush(&self) {
+        let writer = {
+            let state = &mut *self.state.lock();
+            state.free.take_if(|_| !state.queue.is_empty())
+        };
+        if let Some(writer) = writer {
+            self.hand_over(writer);
+        }
+    }
+
+    /// Writes the batch of the writer without waiting, and the frames that are queued meanwhile.
     fn write_here(&self, mut writer: Box<Writer>) {
         for _ in 0..SENDER_BATCHES_MAX {
+            if !writer.write_now() {
+                break;
+            }
             let Some(next) = self.next_batch(writer) else {
                 return;
             };
             writer = next;
-            if !writer.write_now() {
-                break;
-            }
         }
         self.hand_over(writer);
     }

@@ -112,6 +112,10 @@ impl FrameReader {
         if length == 0 {
             return Ok(Bytes::new());
         }
+        if let Some(staged) = self.staged[self.start..self.end].get(..length) {
+            self.start += length;
+            return Ok(Bytes::copy_from_slice(staged));
+        }
         let mut bytes = vec![0; length];
         self.fill(&mut bytes).await?;
         Ok(bytes.into())
@@ -119,7 +123,12 @@ impl FrameReader {
 
     /// Fills `into` from the stream.
     pub(super) async fn fill(&mut self, into: &mut [u8]) -> Result<(), CloseReason> {
-        self.fill_all(&mut [IoSliceMut::new(into)]).await
+        let count = self.take_staged(into);
+        if count == into.len() {
+            return Ok(());
+        }
+        self.fill_all(&mut [IoSliceMut::new(&mut into[count..])])
+            .await
     }
 
     /// Fills the buffers from the stream, in their order.

@@ -118,6 +118,7 @@ impl Fixture {
                                 offset: 0,
                                 data,
                             }],
+                            crate::Next::Reply,
                         )
                         .await
                 }

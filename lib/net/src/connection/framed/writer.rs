@@ -48,8 +48,19 @@ pub(super) struct OutFrame {
     /// The permission to send the payload; given back when the frame has been written.
     pub(super) permit: Option<PushPermit>,
     written: Option<oneshot::Sender<()>>,
-    /// See `at_once`.
-    pub(super) is_sent_at_once: bool,
+    payload_length: usize,
+    pub(super) timing: Timing,
+}
+
+/// When a frame is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Timing {
+    /// By its sender, because no other frame is expected soon.
+    AtOnce,
+    /// By the writer task, together with those that others queue meanwhile.
+    Soon,
+    /// With the next frame, which its sender is about to send.
+    WithNext,
 }
 
 impl OutFrame {
@@ -58,16 +69,18 @@ impl OutFrame {
             request_id: header.request_id,
             header: header.encode(),
             body,
+            payload_length: payload.iter().map(|payload| payload.len()).sum(),
             payload,
             program: None,
             permit: None,
             written: None,
-            is_sent_at_once: false,
+            timing: Timing::Soon,
         }
     }
 
     /// The frame with more payload, which is read only when the socket takes it (protocol ZC6).
     pub(super) fn ending_with(mut self, program: Option<ProgramBuf>) -> Self {
+        self.payload_length += program.as_ref().map_or(0, ProgramBuf::len);
         self.program = program;
         self
     }
@@ -87,7 +100,9 @@ impl OutFrame {
     /// The sender does not expect that other frames follow soon, so nothing is gained by waiting
     /// for them.
     pub(super) fn at_once(mut self, is_sent_at_once: bool) -> Self {
-        self.is_sent_at_once = is_sent_at_once;
+        if is_sent_at_once {
+            self.timing = Timing::AtOnce;
+        }
         self
     }
 
@@ -101,10 +116,7 @@ impl OutFrame {
     }
 
     pub(super) fn payload_length(&self) -> usize {
-        let lengths = self.payload.iter().map(|payload| payload.len());
-        lengths
-            .chain(self.program.iter().map(ProgramBuf::len))
-            .sum()
+        self.payload_length
     }
 
     /// The bytes of the whole frame.
@@ -121,6 +133,9 @@ pub(super) struct Writer {
     batch: Vec<OutFrame>,
     /// The next byte of the batch to write.
     cursor: Cursor,
+    /// The bytes of the whole batch, and those of them that are not written yet.
+    bytes: usize,
+    left: usize,
     /// How many frames the last complete batch had.
     last: usize,
     /// Why the last write failed.
@@ -134,6 +149,8 @@ impl Writer {
             progress,
             batch: Vec::with_capacity(FRAME_BATCH),
             cursor: Cursor::default(),
+            bytes: 0,
+            left: 0,
             last: 0,
             failure: None,
         }
@@ -144,27 +161,32 @@ impl Writer {
         self.batch.is_empty()
     }
 
+    /// Adds a frame to the batch.
+    pub(super) fn add(&mut self, frame: OutFrame) {
+        self.bytes += frame.length();
+        self.left += frame.length();
+        self.batch.push(frame);
+    }
+
     /// Adds frames from the queue to the batch. Returns how many.
     pub(super) fn take(&mut self, queue: &mut VecDeque<OutFrame>) -> usize {
-        if queue.is_empty() {
-            return 0;
+        let before = self.batch.len();
+        while self.batch.len() < FRAME_BATCH
+            && self.bytes < BATCH_BYTES
+            && let Some(frame) = queue.pop_front()
+        {
+            self.add(frame);
         }
-        let mut bytes = 0;
-        let has_room = |frame: &&OutFrame| {
-            let before = bytes;
-            bytes += frame.length();
-            before < BATCH_BYTES
-        };
-        let frames = self.batch.iter().chain(&*queue).take(FRAME_BATCH);
-        let count = frames.take_while(has_room).count() - self.batch.len();
-        self.batch.extend(queue.drain(..count));
-        count
+        self.batch.len() - before
     }
 
     /// Whether ready tasks should run before the batch is written, because they will probably queue
     /// more frames.
     pub(super) fn expects_more(&self) -> bool {
-        let is_last_urgent = self.batch.last().is_some_and(|last| last.is_sent_at_once);
+        let is_last_urgent = self
+            .batch
+            .last()
+            .is_some_and(|last| last.timing == Timing::AtOnce);
         self.last > 1 && self.batch.len() < FRAME_BATCH && !is_last_urgent
     }
 
@@ -173,15 +195,18 @@ impl Writer {
     /// that failed here.
     pub(super) fn write_now(&mut self) -> bool {
         self.progress.begin();
-        while let Some(written) = self.write_some() {
-            match written {
+        while self.left > 0 {
+            match self.write_some() {
                 Ok(0) => {
                     self.failure = Some(io::ErrorKind::WriteZero.into());
                     return false;
                 }
                 Ok(written) => {
                     self.progress.moved(written);
-                    self.cursor = advance(&self.batch, self.cursor, written);
+                    self.left -= written;
+                    if self.left > 0 {
+                        self.cursor = advance(&self.batch, self.cursor, written);
+                    }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(error) => {
@@ -192,21 +217,21 @@ impl Writer {
         }
         self.progress.end();
         self.last = self.batch.len();
-        self.cursor = Cursor::default();
-        for written in self.batch.drain(..).filter_map(|frame| frame.written) {
+        (self.cursor, self.bytes) = (Cursor::default(), 0);
+        for written in self.batch.iter_mut().filter_map(|it| it.written.take()) {
             // The receiver is gone when nothing waits for the frame any more.
             let _gone = written.send(()).is_err();
         }
+        self.batch.clear();
         true
     }
 
-    /// Makes one write from the cursor on. `None` at the end of the batch.
-    fn write_some(&self) -> Option<io::Result<usize>> {
+    /// Makes one write from the cursor on.
+    fn write_some(&self) -> io::Result<usize> {
         let mut slices = Slices::new();
         match gather(&self.batch, self.cursor, &mut slices) {
-            None if slices.is_empty() => None,
-            None => Some(self.socket.try_write_vectored(&slices)),
-            Some((from, offset)) => Some(self.write_from(&slices, from, offset)),
+            None => self.socket.try_write_vectored(&slices),
+            Some((from, offset)) => self.write_from(&slices, from, offset),
         }
     }
 

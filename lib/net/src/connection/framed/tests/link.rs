@@ -13,7 +13,11 @@ use super::{Context, Duration};
 use crate::{
     NetConfig,
     cluster_mark::ClusterMark,
-    connection::framed::{budget::Progress, link::Link, writer::OutFrame},
+    connection::framed::{
+        budget::Progress,
+        link::Link,
+        writer::{OutFrame, Timing},
+    },
     frame::{HEADER_LENGTH, Header, Kind},
     transport::tcp,
 };
@@ -85,6 +89,26 @@ async fn a_single_frame_is_written_by_its_sender() {
     expect(&mut other, 3, 10).await;
     link.send(frame(4, 10).at_once(true)).await.unwrap();
     expect(&mut other, 4, 10).await;
+}
+
+#[tokio::test]
+async fn a_frame_that_waits_for_the_next_one_goes_with_it_or_is_flushed() {
+    let (link, mut other) = link().await;
+    let waiting = |number| {
+        let mut frame = frame(number, 10);
+        frame.timing = Timing::WithNext;
+        link.send(frame)
+    };
+    waiting(1).await.unwrap();
+    assert_eq!(link.progress.bytes(), 0);
+    link.send(frame(2, 10).at_once(true)).await.unwrap();
+    // No task could have written them.
+    expect(&mut other, 1, 10).await;
+    expect(&mut other, 2, 10).await;
+    start_writer_task(&link);
+    waiting(3).await.unwrap();
+    link.flush();
+    expect(&mut other, 3, 10).await;
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ async fn scatter(pool: BufPool, offset: usize, incoming: Arc<Incoming>) -> Resul
     pushes.reverse();
     let bytes = pushes.iter().map(|it| it.data.len()).sum();
     let permit = incoming.permit_push(bytes).await?;
-    incoming.push_all(permit, pushes).await
+    incoming.push_all(permit, pushes, crate::Next::Reply).await
 }
 
 #[tokio::test]
