@@ -137,23 +137,28 @@ impl ChannelTable {
         self.entries.insert((tag.client, tag.channel), stored);
     }
 
-    /// Adds the result of an update, unless a later update of the channel is known. Returns the
-    /// channels whose entries have changed: its own, and those that were removed because the table
-    /// was full.
-    pub(crate) fn put(&mut self, done: StoredDone) -> Vec<(ClientId, ChannelId)> {
+    /// Adds the result of an update, unless a later update of the channel is known. Calls `changed`
+    /// for the channels whose entries have changed: its own, and those that were removed because
+    /// the table was full.
+    pub(crate) fn put(
+        &mut self,
+        done: StoredDone,
+        mut changed: impl FnMut((ClientId, ChannelId), Option<StoredChannel>),
+    ) {
         let key = (done.tag.client, done.tag.channel);
         let order = self.next_order;
         let new = StoredChannel { order, done };
         let stored = self.entries.entry(key).or_insert(new);
         if stored.done.tag.seq > done.tag.seq {
-            return Vec::new();
+            return;
         }
         (*stored, self.next_order) = (new, order + 1);
-        let mut changed = vec![key];
+        changed(key, Some(new));
         if self.entries.len() > CHANNELS_MAX {
-            changed.extend(self.forget_older_half());
+            for forgotten in self.forget_older_half() {
+                changed(forgotten, None);
+            }
         }
-        changed
     }
 
     fn forget_older_half(&mut self) -> Vec<(ClientId, ChannelId)> {
@@ -227,6 +232,13 @@ mod tests {
 
     /// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format
     /// version.
+    /// Returns the channels that have changed.
+    fn put(table: &mut ChannelTable, done: StoredDone) -> Vec<(ClientId, ChannelId)> {
+        let mut changed = Vec::new();
+        table.put(done, |channel, _| changed.push(channel));
+        changed
+    }
+
     #[test]
     fn the_bytes_of_a_channel() {
         let stored = StoredChannel {
@@ -264,11 +276,11 @@ mod tests {
     #[test]
     fn a_channel_never_goes_back() {
         let mut table = ChannelTable::default();
-        assert_eq!(table.put(done(1, 5)).len(), 1);
-        assert_eq!(table.put(done(1, 4)), []);
+        assert_eq!(put(&mut table, done(1, 5)).len(), 1);
+        assert_eq!(put(&mut table, done(1, 4)), []);
         assert_eq!(table.in_order(), [done(1, 5).into()]);
-        assert_eq!(table.put(done(1, 5)).len(), 1);
-        assert_eq!(table.put(done(1, 6)).len(), 1);
+        assert_eq!(put(&mut table, done(1, 5)).len(), 1);
+        assert_eq!(put(&mut table, done(1, 6)).len(), 1);
         assert_eq!(table.in_order(), [done(1, 6).into()]);
     }
 
@@ -277,16 +289,16 @@ mod tests {
         let mut table = ChannelTable::default();
         let count = u32::try_from(CHANNELS_MAX).unwrap();
         for client in 0..count {
-            assert_eq!(table.put(done(client, 1)).len(), 1);
+            assert_eq!(put(&mut table, done(client, 1)).len(), 1);
         }
         // The first client's entry is now the newest.
-        table.put(done(0, 2));
+        put(&mut table, done(0, 2));
         let mut again = ChannelTable::default();
         for stored in table.entries.values() {
             again.restore(*stored);
         }
         for table in [&mut table, &mut again] {
-            let changed = table.put(done(count, 1));
+            let changed = put(table, done(count, 1));
             assert_eq!(changed.len(), CHANNELS_MAX / 2 + 1);
             let left = table.in_order();
             assert_eq!(left.len(), CHANNELS_MAX / 2 + 1);

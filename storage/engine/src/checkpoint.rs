@@ -92,9 +92,13 @@ impl Checkpointer {
     }
 
     /// Adds the changes of a batch that has become durable.
-    pub(crate) fn add(&self, changes: Vec<(RecordKey, RecordValue)>, at: &Appended) {
+    pub(crate) fn add(
+        &self,
+        changes: impl Iterator<Item = Vec<(RecordKey, RecordValue)>>,
+        at: &Appended,
+    ) {
         let mut changed = self.changed.lock();
-        changed.records.extend(changes);
+        changes.for_each(|of_entry| changed.records.extend(of_entry));
         changed.bytes += at.bytes;
         changed.start = Some(at.next());
         if changed.is_due(self.due_bytes) {

@@ -21,7 +21,6 @@ use std::{
 };
 
 use common::{
-    buf::SharedBuf,
     env::{Env, Instant, Mistake, Task},
     sync::Mutex,
 };
@@ -34,7 +33,7 @@ use crate::{
     error::EngineError,
     group::{BLOCK_BYTES, GroupId},
     health::Health,
-    log::{Appended, Log, LogData},
+    log::{Appended, Log, LogData, Piece},
     slots::SlotPool,
 };
 
@@ -56,7 +55,7 @@ const QUEUE_BYTES_MAX: u64 = 8 << 20;
 pub(crate) struct Entry {
     pub(crate) encoded: Vec<u8>,
     /// Blocks that are written into the log with this entry.
-    pub(crate) payload: Option<(Arc<LogData>, SharedBuf)>,
+    pub(crate) payload: Option<(Arc<LogData>, Piece)>,
     /// The new values of the changed records. Empty for entries that only describe where blocks
     /// are.
     pub(crate) after: Vec<(RecordKey, RecordValue)>,
@@ -68,7 +67,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     fn bytes(&self) -> u64 {
-        let payload = self.payload.as_ref().map_or(0, |(_, bytes)| bytes.len());
+        let payload = self.payload.as_ref().map_or(0, |(_, it)| it.bytes.len());
         (self.encoded.len() + payload) as u64
     }
 }
@@ -108,12 +107,26 @@ struct Queue {
     urgent: bool,
     /// When the first of the items was queued.
     since: Option<Instant>,
+    /// When the task looks at the queue again, unless it is woken.
+    pause: Pause,
     closing: bool,
     /// Whether the task that takes items from the queue has ended.
     ended: bool,
     /// The changes of failed batches. They are held permanently, because the disk may still refer
     /// to what they replace.
     never_released: Vec<Entry>,
+}
+
+/// A write is usually followed by its commit. So the task keeps a timer after each write, and the
+/// commit need not wake it.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Pause {
+    /// It has taken a batch, and looks again at once.
+    None,
+    /// Within `DELAY_MAX`.
+    Timed,
+    #[default]
+    Endless,
 }
 
 impl Queue {
@@ -129,7 +142,9 @@ impl Queue {
                 break;
             }
             batch.bytes += bytes;
-            batch.items.extend(self.items.pop_front());
+            batch
+                .items
+                .push(self.items.pop_front().expect("it has a first item"));
             self.bytes -= bytes;
             self.in_flight += 1;
         }
@@ -148,7 +163,6 @@ struct Gathered {
 }
 
 /// Items that were taken from the queue, in order.
-#[derive(Default)]
 struct Batch {
     items: Vec<Item>,
     bytes: u64,
@@ -276,10 +290,11 @@ impl CommitQueue {
             }
             queue.bytes += entry.as_ref().map_or(0, Entry::bytes);
             queue.items.push_back(Item { entry, waiting });
+            let was_urgent = queue.urgent;
             queue.urgent |= awaited
                 || queue.items.len() > QUEUE_LENGTH_MAX / 2
                 || queue.bytes > QUEUE_BYTES_MAX / 2;
-            first || queue.urgent
+            first && queue.pause == Pause::Endless || queue.urgent && !was_urgent
         };
         if wake {
             self.wake.notify_one();
@@ -295,15 +310,24 @@ impl CommitQueue {
                 queue.ended = true;
                 return Step::End;
             }
-            return Step::Wait;
+            if std::mem::take(&mut queue.pause) != Pause::None {
+                return Step::Wait;
+            }
+            queue.pause = Pause::Timed;
+            return Step::WaitUntil(self.env.now() + DELAY_MAX);
         }
         if !queue.urgent && !queue.closing {
             let due = queue.since.unwrap_or_else(|| self.env.now()) + DELAY_MAX;
             if due > self.env.now() {
+                queue.pause = Pause::Timed;
                 return Step::WaitUntil(due);
             }
         }
-        let mut batch = Batch::default();
+        queue.pause = Pause::None;
+        let mut batch = Batch {
+            items: Vec::with_capacity(queue.items.len().min(BATCH_LENGTH_MAX)),
+            bytes: 0,
+        };
         queue.take(&mut batch, self.batch_bytes_max, |_| true);
         Step::Write(batch)
     }
@@ -338,7 +362,7 @@ impl CommitQueue {
         } = gathered;
         let count = items.len();
         let mut entries = Vec::with_capacity(count);
-        let mut waiting = Vec::new();
+        let mut waiting = Vec::with_capacity(count);
         for item in items {
             entries.extend(item.entry);
             waiting.extend(item.waiting);
@@ -371,8 +395,9 @@ impl CommitQueue {
             .collect();
         let payload = entries.iter().filter_map(|entry| entry.payload.as_ref());
         let padding = payload.clone().next().map_or(0, |(data, _)| data.padding);
-        let payload: Vec<SharedBuf> = payload.map(|(_, bytes)| bytes.clone()).collect();
-        let appended = self.log.append(&encoded, &payload, padding).await;
+        let mut pieces = Vec::with_capacity(entries.len());
+        pieces.extend(payload.map(|(_, piece)| piece.clone()));
+        let appended = self.log.append(&encoded, &pieces, padding).await;
         let appended =
             appended.map_err(|error| self.health.fail(format!("cannot write the log: {error}")))?;
         self.handle_durable(entries, &appended);
@@ -388,14 +413,11 @@ impl CommitQueue {
     /// next checkpoint.
     fn handle_durable(&self, entries: &mut [Entry], appended: &Appended) {
         let mut at = appended.payload_at;
-        let mut changes = Vec::with_capacity(entries.iter().map(|it| it.after.len()).sum());
-        for entry in entries {
-            if let Some((data, bytes)) = entry.payload.take() {
-                data.put(&appended.segment, at);
-                at += u32::try_from(bytes.len() / BLOCK_BYTES as usize).unwrap_or(0);
-            }
-            changes.append(&mut entry.after);
+        for (data, piece) in entries.iter_mut().filter_map(|it| it.payload.take()) {
+            data.put(&appended.segment, at);
+            at += u32::try_from(piece.bytes.len() / BLOCK_BYTES as usize).unwrap_or(0);
         }
+        let changes = entries.iter_mut().map(|it| std::mem::take(&mut it.after));
         // This must happen before the replaced records are dropped: the checkpointer determines
         // which segments are still needed.
         self.checkpointer.add(changes, appended);

@@ -57,7 +57,7 @@ use crate::{
     error::{EngineError, OpenError},
     group::GroupId,
     health::Health,
-    log::{Log, LogData, entry::LogEntry},
+    log::{Log, LogData, Piece, entry::LogEntry},
     meta_store::{MetaStore, fjall::FjallStore},
     open::{self, Contradictions},
     slots::SlotPool,
@@ -363,9 +363,7 @@ impl Engine {
     /// `UnknownTarget`, `Failed`.
     pub fn get(&self, key: ChunkKey) -> Result<Option<ChunkMeta>, EngineError> {
         self.inner.health.check()?;
-        let state = self.inner.state.lock();
-        let entry = state.target(key.target)?.chunks.get(key.chunk);
-        Ok(entry.map(|entry| state.meta(key.target, entry)))
+        self.inner.state.lock().get(key)
     }
 
     /// The metadata of the chunks of a target in order, starting at `from`. Includes version floors
@@ -590,7 +588,7 @@ impl Drop for Held<'_> {
 pub(crate) struct NewRecord {
     pub(crate) record: Option<Record>,
     pub(crate) encoded: Vec<u8>,
-    pub(crate) payload: Option<(Arc<LogData>, SharedBuf)>,
+    pub(crate) payload: Option<(Arc<LogData>, Piece)>,
     /// The group whose data must be durable before the entry is written.
     pub(crate) dirty: Option<GroupId>,
     /// The records of channels that change together with the chunk.

@@ -28,10 +28,12 @@ use common::{
     sync::Mutex,
 };
 use tokio::sync::{Notify, futures::Notified};
+use types::checksum::Checksum;
 
 use self::batch::BatchId;
 pub(crate) use self::segment::{Location, LogData, Segment};
 use crate::{
+    blocks::checksums,
     device::{Device, FileId},
     group::BLOCK_BYTES,
 };
@@ -64,6 +66,32 @@ pub(crate) struct LogStart {
     pub(crate) segment: u64,
     /// The first batch that is not yet in the record store.
     pub(crate) batch: u64,
+}
+
+/// Whole blocks for the payload of a batch.
+#[derive(Clone, Debug)]
+pub(crate) struct Piece {
+    pub(crate) bytes: SharedBuf,
+    /// The checksum of all bytes, if it is known. They are not hashed again then.
+    pub(crate) checksum: Option<Checksum>,
+}
+
+impl From<SharedBuf> for Piece {
+    fn from(bytes: SharedBuf) -> Self {
+        let checksum = None;
+        Self { bytes, checksum }
+    }
+}
+
+/// The checksum of these pieces, one after the other.
+fn checksum_of(pieces: &[Piece]) -> Checksum {
+    pieces.iter().fold(Checksum::default(), |before, piece| {
+        let length = u32::try_from(piece.bytes.len()).expect("a piece fits into a segment");
+        let joined = |checksum| checksums::join(before, checksum, length);
+        piece
+            .checksum
+            .map_or_else(|| before.append(&piece.bytes), joined)
+    })
 }
 
 /// A batch that was appended and is durable.
@@ -367,11 +395,11 @@ impl Log {
     pub(crate) async fn append(
         &self,
         entries: &[Vec<u8>],
-        payload: &[SharedBuf],
+        payload: &[Piece],
         padding: usize,
     ) -> io::Result<Appended> {
         let head_bytes = batch::head_blocks(entries) * BLOCK_BYTES as usize;
-        let payload_bytes: usize = payload.iter().map(|piece| piece.len()).sum();
+        let payload_bytes: usize = payload.iter().map(|piece| piece.bytes.len()).sum();
         let total = head_bytes + payload_bytes;
         let blocks = u32::try_from(total / BLOCK_BYTES as usize).map_err(io::Error::other)?;
         let (segment, at) = self.room(blocks).await?;
@@ -384,9 +412,9 @@ impl Log {
         };
         let mut buf = self.0.buffers.allocate(total);
         let mut offset = head_bytes;
-        for piece in payload {
-            buf[offset..offset + piece.len()].copy_from_slice(piece);
-            offset += piece.len();
+        for Piece { bytes, .. } in payload {
+            buf[offset..offset + bytes.len()].copy_from_slice(bytes);
+            offset += bytes.len();
         }
         let batch = self.0.state.lock().next_batch;
         let id = BatchId {
@@ -397,7 +425,7 @@ impl Log {
         if is_compact {
             batch::seal_compact(&mut buf, id, entries);
         } else {
-            batch::seal(&mut buf, id, entries);
+            batch::seal(&mut buf, id, entries, checksum_of(payload));
         }
         let device = &self.0.device;
         let offset = u64::from(at) * u64::from(BLOCK_BYTES);

@@ -21,7 +21,7 @@ use types::{
 
 use self::index::{Entry, Index};
 use crate::{
-    channels::{ChannelKey, ChannelTable, StoredDone},
+    channels::{ChannelKey, ChannelTable, StoredChannel, StoredDone},
     chunk_meta::{Content, Record, RecordKey, RecordValue, Version},
     error::EngineError,
     group::{Position, block_count, round_up},
@@ -96,6 +96,37 @@ fn cost(record: &Record) -> u64 {
         .sum()
 }
 
+/// What a record adds to the sums of the disk.
+#[derive(Default)]
+struct Weight {
+    cache_bytes: u64,
+    slot_bytes: u64,
+    floors: u64,
+}
+
+impl Weight {
+    fn of(record: &Record) -> Self {
+        Self {
+            cache_bytes: cost(record),
+            slot_bytes: record.slot_bytes(),
+            floors: u64::from(record.versions().all(|it| !it.head.exists())),
+        }
+    }
+}
+
+fn channel_record(
+    target: TargetId,
+    (client, channel): (ClientId, ChannelId),
+    stored: Option<StoredChannel>,
+) -> (RecordKey, RecordValue) {
+    let key = RecordKey::Channel(ChannelKey {
+        target,
+        client,
+        channel,
+    });
+    (key, stored.map_or(RecordValue::Gone, RecordValue::Channel))
+}
+
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) targets: BTreeMap<TargetId, TargetState>,
@@ -152,9 +183,18 @@ impl State {
 
     /// The record of a chunk, which is in use from now on.
     pub(crate) fn record(&mut self, key: ChunkKey) -> Option<&Record> {
-        if let Some(index) = self.in_use.get_index_of(&key) {
-            return Some(&self.in_use[index]);
-        }
+        let index = self.index_of(key)?;
+        Some(&self.in_use[index])
+    }
+
+    /// The position of a chunk in `in_use`, where it is from now on.
+    #[inline]
+    fn index_of(&mut self, key: ChunkKey) -> Option<usize> {
+        self.in_use.get_index_of(&key).or_else(|| self.wake(key))
+    }
+
+    /// Makes the record of a chunk at rest.
+    fn wake(&mut self, key: ChunkKey) -> Option<usize> {
         self.trim(4);
         let chunks = &mut self.targets.get_mut(&key.target)?.chunks;
         let entry = *chunks.get(key.chunk)?;
@@ -172,7 +212,7 @@ impl State {
             pending: None,
         };
         self.cache_bytes += cost(&record);
-        Some(self.in_use.entry(key).or_insert(record))
+        Some(self.in_use.insert_full(key, record).0)
     }
 
     /// Like `record`, but fails if the target does not exist or is being removed.
@@ -214,6 +254,19 @@ impl State {
         chunks.put(Entry::at_rest(key.chunk, version));
         self.cache_bytes -= cost(record);
         self.in_use.swap_remove(&key).map(drop)
+    }
+
+    /// Describes a chunk, if it has a record. Fails like `find`.
+    pub(crate) fn get(&self, key: ChunkKey) -> Result<Option<ChunkMeta>, EngineError> {
+        let target = self.target(key.target)?;
+        // Markers are looked up by each request, and seldom exist.
+        if key.chunk != ChunkId::marker(key.chunk.inode)
+            && let Some(record) = self.in_use.get(&key)
+        {
+            return Ok(Some(record.meta(key.chunk)));
+        }
+        let entry = target.chunks.get(key.chunk);
+        Ok(entry.map(|entry| self.meta(key.target, entry)))
     }
 
     /// Describes a chunk of a target.
@@ -262,30 +315,26 @@ impl State {
 
     /// Stores or removes a record and returns the previous one. The target must exist.
     pub(crate) fn replace(&mut self, key: ChunkKey, record: Option<Record>) -> Option<Record> {
-        let existed = self.record(key).is_some();
-        self.records = self.records + u64::from(record.is_some()) - u64::from(existed);
-        self.cache_bytes += record.as_ref().map_or(0, cost);
-        let floors = |record: &Record| u64::from(record.versions().all(|it| !it.head.exists()));
-        self.floors += record.as_ref().map_or(0, floors);
+        let (index, added) = (self.index_of(key), record.as_ref().map(Weight::of));
+        self.records = self.records + u64::from(added.is_some()) - u64::from(index.is_some());
         let target = self.targets.get_mut(&key.target);
         let target = target.expect("chunks change only in existing targets");
-        let added = record.as_ref().map_or(0, Record::slot_bytes);
-        let before = match record {
-            Some(record) => {
-                if !existed {
-                    target.chunks.put(Entry::in_use(key.chunk));
-                }
+        let before = match (index, record) {
+            (Some(index), Some(record)) => Some(std::mem::replace(&mut self.in_use[index], record)),
+            (None, Some(record)) => {
+                target.chunks.put(Entry::in_use(key.chunk));
                 self.in_use.insert(key, record)
             }
-            None => {
+            (_, None) => {
                 target.chunks.remove(key.chunk);
                 self.in_use.swap_remove(&key)
             }
         };
-        self.cache_bytes -= before.as_ref().map_or(0, cost);
-        self.floors -= before.as_ref().map_or(0, floors);
-        let removed = before.as_ref().map_or(0, Record::slot_bytes);
-        target.count(key.chunk, added, removed);
+        let removed = before.as_ref().map(Weight::of).unwrap_or_default();
+        let added = added.unwrap_or_default();
+        self.cache_bytes = self.cache_bytes + added.cache_bytes - removed.cache_bytes;
+        self.floors = self.floors + added.floors - removed.floors;
+        target.count(key.chunk, added.slot_bytes, removed.slot_bytes);
         before
     }
 
@@ -298,35 +347,21 @@ impl State {
     ) -> Vec<(RecordKey, RecordValue)> {
         let state = self.targets.get_mut(&target);
         let state = state.expect("channels change only in existing targets");
-        let put = |done| state.channels.put(done);
-        let changed: Vec<_> = done.into_iter().flat_map(put).collect();
-        self.channel_records(target, changed)
+        // With space for the record of a chunk, which a commit adds.
+        let mut records = Vec::with_capacity(2);
+        for done in done {
+            let changed = |channel, stored| records.push(channel_record(target, channel, stored));
+            state.channels.put(done, changed);
+        }
+        records
     }
 
     /// Clears the channel table of a target. Returns the records that have changed.
     pub(crate) fn clear_channels(&mut self, target: TargetId) -> Vec<(RecordKey, RecordValue)> {
         let state = self.targets.get_mut(&target);
         let cleared = state.map_or_else(Vec::new, |state| state.channels.clear());
-        self.channel_records(target, cleared)
-    }
-
-    fn channel_records(
-        &self,
-        target: TargetId,
-        channels: Vec<(ClientId, ChannelId)>,
-    ) -> Vec<(RecordKey, RecordValue)> {
-        let record = |(client, channel)| {
-            let key = ChannelKey {
-                target,
-                client,
-                channel,
-            };
-            (RecordKey::Channel(key), self.channel_value(key))
-        };
-        // With space for the record of a chunk, which a commit adds.
-        let mut records = Vec::with_capacity(channels.len() + 1);
-        records.extend(channels.into_iter().map(record));
-        records
+        let record = |channel| channel_record(target, channel, None);
+        cleared.into_iter().map(record).collect()
     }
 
     /// The value that the store should have for a channel.

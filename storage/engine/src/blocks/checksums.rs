@@ -61,10 +61,8 @@ fn shift_by(mut crc: u32, mut length: u32) -> u32 {
     crc
 }
 
-/// The checksum of two adjacent pieces of content: `first`, and `next`, which has `length` bytes
-/// and at most one block.
-pub(crate) fn append_block(first: Checksum, next: Checksum, length: u32) -> Checksum {
-    assert!(length <= BLOCK_BYTES);
+/// The checksum of two adjacent pieces of content: `first`, and `next`, which has `length` bytes.
+pub(crate) fn join(first: Checksum, next: Checksum, length: u32) -> Checksum {
     Checksum(shift_by(first.0, length) ^ next.0)
 }
 
@@ -95,7 +93,7 @@ pub(crate) fn of_whole(blocks: &[Checksum], length: u32) -> Checksum {
     let before = full
         .iter()
         .fold(0, |crc, block| shift(crc, table) ^ block.0);
-    append_block(Checksum(before), *last, (length - 1) % BLOCK_BYTES + 1)
+    join(Checksum(before), *last, (length - 1) % BLOCK_BYTES + 1)
 }
 
 /// A payload that was hashed block by block when it was received, so that its bytes need not be
@@ -191,7 +189,7 @@ mod tests {
         let first = Checksum::of(b"first");
         for length in 0..=4096 {
             let next = &content[..length];
-            let combined = append_block(first, Checksum::of(next), length as u32);
+            let combined = join(first, Checksum::of(next), length as u32);
             assert_eq!(combined, first.append(next), "{length} bytes");
         }
     }

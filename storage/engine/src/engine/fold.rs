@@ -369,7 +369,7 @@ impl Inner {
         let record = state.in_use(key).cloned();
         let entry = Entry {
             encoded: entry.encode(),
-            payload: Some((data, bytes)),
+            payload: Some((data, bytes.into())),
             after: record
                 .map(|record| (RecordKey::Chunk(key), RecordValue::Chunk(record)))
                 .into_iter()

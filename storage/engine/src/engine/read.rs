@@ -22,7 +22,7 @@ use types::{checksum::Checksum, chunk::ChunkId};
 
 use super::{ChunkKey, Engine, Inner, ReadOut, ReadVersion};
 use crate::{
-    blocks::checksums::append_block,
+    blocks::checksums::join,
     checkpoint,
     chunk_meta::{Detail, StoredSums, Version},
     device::FileId,
@@ -386,7 +386,7 @@ fn checksum_of_range(source: &Source, range: Range<u32>, bytes: &[u8]) -> Checks
         let end = block_end.min(range.end);
         let whole = at.is_multiple_of(BLOCK_BYTES) && end == block_end;
         checksum = match source.detail.sums.get(block as usize) {
-            Some(&known) if whole => append_block(checksum, known, end - at),
+            Some(&known) if whole => join(checksum, known, end - at),
             _ => {
                 let part = (at - range.start) as usize..(end - range.start) as usize;
                 checksum.append(&bytes[part])

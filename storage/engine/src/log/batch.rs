@@ -70,20 +70,28 @@ pub(crate) fn is_compact(entries: &[Vec<u8>], payload_bytes: usize, padding: usi
     payload_bytes == BLOCK && (head_bytes(entries)..=padding).contains(&(BLOCK - COMPACT_AT))
 }
 
-/// Writes the header and the entries into `buf`, which already contains the payload.
-pub(crate) fn seal(buf: &mut [u8], id: BatchId, entries: &[Vec<u8>]) {
+/// Writes the header and the entries into `buf`, which already contains the payload with the
+/// checksum `sum`.
+pub(crate) fn seal(buf: &mut [u8], id: BatchId, entries: &[Vec<u8>], sum: Checksum) {
     let (head, payload) = buf.split_at_mut(head_blocks(entries) * BLOCK);
-    write_head(head, VERSION, id, entries, payload);
+    write_head(head, VERSION, id, entries, (sum, payload.len()));
 }
 
 /// Writes the header and the entries into the padding of a block.
 pub(crate) fn seal_compact(block: &mut [u8], id: BatchId, entries: &[Vec<u8>]) {
     let (payload, head) = block.split_at_mut(COMPACT_AT);
+    let payload = (Checksum::of(payload), payload.len());
     write_head(head, COMPACT_VERSION, id, entries, payload);
 }
 
-fn write_head(head: &mut [u8], version: u16, id: BatchId, entries: &[Vec<u8>], payload: &[u8]) {
-    let (payload_sum, payload_blocks) = (Checksum::of(payload), payload.len().div_ceil(BLOCK));
+fn write_head(
+    head: &mut [u8],
+    version: u16,
+    id: BatchId,
+    entries: &[Vec<u8>],
+    (payload_sum, payload_bytes): (Checksum, usize),
+) {
+    let payload_blocks = payload_bytes.div_ceil(BLOCK);
     let mut at = HEADER_BYTES;
     for entry in entries {
         let length = length_of(entry.len()).to_le_bytes();

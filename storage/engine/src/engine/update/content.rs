@@ -26,7 +26,7 @@ use crate::{
     error::EngineError,
     group::{BLOCK_BYTES, DEVICE_BLOCK_BYTES, SizeClass, block_count, round_down, round_up},
     log::{
-        LogData,
+        LogData, Piece,
         entry::{StoredBody, StoredPatch},
     },
     slots::{Purpose, Slot},
@@ -46,7 +46,7 @@ pub(super) struct Written {
     /// How the content is described in the log.
     pub(super) body: StoredBody,
     /// The blocks to write into the log.
-    pub(super) payload: Option<(Arc<LogData>, SharedBuf)>,
+    pub(super) payload: Option<(Arc<LogData>, Piece)>,
     /// Whether bytes were written to the slot.
     pub(super) in_slot: bool,
 }
@@ -66,7 +66,11 @@ impl Written {
             request.payload.as_ref()?.rchunks_exact(length).next()
         } else {
             let (_, logged) = self.payload.as_ref()?;
-            logged.rchunks(BLOCK_BYTES as usize).next()?.get(..length)
+            logged
+                .bytes
+                .rchunks(BLOCK_BYTES as usize)
+                .next()?
+                .get(..length)
         }
     }
 }
@@ -163,7 +167,8 @@ impl Inner {
             .changed_blocks(request, base.source, shape, blocks.clone())
             .await?;
         let content = (shape.length - blocks.start * BLOCK_BYTES) as usize;
-        let sums: Vec<Checksum> = match shape.hashed_at(&blocks) {
+        let hashed = shape.hashed_at(&blocks);
+        let sums: Vec<Checksum> = match hashed {
             Some(hashed) => hashed.blocks().to_vec(),
             None => of_blocks(&bytes[..content.min(bytes.len())]).collect(),
         };
@@ -176,7 +181,8 @@ impl Inner {
         let data = LogData::new(request.key, bytes.clone(), padding);
         let patch = logged(blocks.start, sums, &data, 0);
         let keep = block_count(base.source.length());
-        let payload = Some((data, bytes));
+        let checksum = hashed.map(Hashed::whole);
+        let payload = Some((data, Piece { bytes, checksum }));
         Ok(patched(base, shape.length, keep, &[patch], payload))
     }
 
@@ -245,7 +251,7 @@ impl Inner {
             let bytes = changed.await?;
             let data = LogData::new(request.key, bytes.clone(), 0);
             patches.push(logged(from - 1, of_blocks(&bytes).collect(), &data, 0));
-            payload = Some((data, bytes));
+            payload = Some((data, bytes.into()));
         }
         let mut _permit = None;
         let image = match &request.payload {
@@ -314,7 +320,7 @@ impl Inner {
                 content: Some(Content::new(slot, Some(Arc::new(detail)))),
                 checksum,
                 body: StoredBody::Logged { position, sums },
-                payload: Some((data, bytes)),
+                payload: Some((data, bytes.into())),
                 in_slot: false,
             });
         }
@@ -482,7 +488,7 @@ fn patched(
     length: u32,
     keep: u32,
     patches: &[Patch<Logged>],
-    payload: Option<(Arc<LogData>, SharedBuf)>,
+    payload: Option<(Arc<LogData>, Piece)>,
 ) -> Written {
     let old = &base.source.detail;
     let detail: Detail = old

@@ -72,7 +72,7 @@ fn sealed(entries: &[LogEntry], payload: &[u8]) -> Vec<u8> {
     let head = head_blocks(&encoded) * BLOCK;
     let mut bytes = vec![0xee; head];
     bytes.extend(payload);
-    seal(&mut bytes, ID, &encoded);
+    seal(&mut bytes, ID, &encoded, Checksum::of(payload));
     bytes
 }
 

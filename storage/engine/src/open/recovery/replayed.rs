@@ -92,7 +92,10 @@ impl Replayed {
 
     fn put_channels(&mut self, target: TargetId, done: impl IntoIterator<Item = StoredDone>) {
         let table = self.channels.entry(target).or_default();
-        let changed = done.into_iter().flat_map(|done| table.put(done)).collect();
+        let mut changed = Vec::new();
+        for done in done {
+            table.put(done, |channel, _| changed.push(channel));
+        }
         self.note_channels(target, changed);
     }
 
