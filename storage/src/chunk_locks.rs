@@ -1,49 +1,80 @@
 //! One lock for each chunk, so that updates of a chunk run one after the other (protocol W3). A
 //! lock exists only while it is held or waited for.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
 use common::sync::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::oneshot;
 use types::{chunk::ChunkId, id::InodeId};
 
-type Locks = Arc<Mutex<BTreeMap<ChunkId, Arc<AsyncMutex<()>>>>>;
-
 /// The chunk locks of one target. Waiters get a lock in the order in which they asked for it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ChunkLocks(Locks);
+#[derive(Debug, Default)]
+pub(crate) struct ChunkLocks(Mutex<BTreeMap<ChunkId, Waiters>>);
+
+/// Those who wait for a lock that is held.
+type Waiters = VecDeque<oneshot::Sender<()>>;
 
 /// The right to change one chunk, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ChunkLock {
-    // Dropped before the user, which checks whether anything else still needs the lock.
-    _held: OwnedMutexGuard<()>,
-    _user: User,
+pub(crate) struct ChunkLock<'a> {
+    locks: &'a ChunkLocks,
+    id: ChunkId,
 }
 
-/// A task that holds the lock or waits for it. The last one removes the lock, also when it gives up
-/// waiting.
-#[derive(Debug)]
-struct User {
+/// A place in the queue of a lock. It may be dropped at any time.
+struct Waiter<'a> {
+    locks: &'a ChunkLocks,
     id: ChunkId,
-    locks: Locks,
-    lock: Option<Arc<AsyncMutex<()>>>,
+    turn: oneshot::Receiver<()>,
 }
 
 impl ChunkLocks {
-    /// Waits for the lock of a chunk.
-    pub(crate) async fn take(&self, id: ChunkId) -> ChunkLock {
-        let lock = self.0.lock().entry(id).or_default().clone();
-        let user = User {
-            id,
-            locks: self.0.clone(),
-            lock: Some(lock.clone()),
+    /// Takes the lock of a chunk if it is free.
+    pub(crate) fn try_take(&self, id: ChunkId) -> Option<ChunkLock<'_>> {
+        let mut locks = self.0.lock();
+        let Entry::Vacant(free) = locks.entry(id) else {
+            return None;
         };
-        let held = lock.lock_owned().await;
-        ChunkLock {
-            _held: held,
-            _user: user,
+        free.insert(Waiters::new());
+        Some(ChunkLock { locks: self, id })
+    }
+
+    /// Waits for the lock of a chunk.
+    pub(crate) async fn take(&self, id: ChunkId) -> ChunkLock<'_> {
+        let (sender, turn) = oneshot::channel();
+        match self.0.lock().entry(id) {
+            Entry::Vacant(free) => {
+                free.insert(Waiters::new());
+                return ChunkLock { locks: self, id };
+            }
+            Entry::Occupied(held) => {
+                let waiters = held.into_mut();
+                // Before the queue grows, so that those who gave up cannot fill the memory.
+                if waiters.len() == waiters.capacity() {
+                    waiters.retain(|it| !it.is_closed());
+                }
+                waiters.push_back(sender);
+            }
         }
+        let locks = self;
+        let mut waiter = Waiter { locks, id, turn };
+        let turn = (&mut waiter.turn).await;
+        turn.expect("a queue keeps the sender of each waiter");
+        ChunkLock { locks, id }
+    }
+
+    /// Passes a lock on to the first one who still waits, or removes it.
+    fn release(&self, id: ChunkId) {
+        let mut locks = self.0.lock();
+        let Entry::Occupied(mut held) = locks.entry(id) else {
+            unreachable!("a lock that is held has an entry");
+        };
+        while let Some(waiter) = held.get_mut().pop_front() {
+            if waiter.send(()).is_ok() {
+                return;
+            }
+        }
+        held.remove();
     }
 
     /// The chunks of a file whose locks are held or waited for.
@@ -61,15 +92,18 @@ impl ChunkLocks {
     }
 }
 
-impl Drop for User {
+impl Drop for ChunkLock<'_> {
     fn drop(&mut self) {
-        let mut locks = self.locks.lock();
-        self.lock = None;
-        if locks
-            .get(&self.id)
-            .is_some_and(|lock| Arc::strong_count(lock) == 1)
-        {
-            locks.remove(&self.id);
+        self.locks.release(self.id);
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.turn.close();
+        // It has got the lock, and has not noticed that.
+        if self.turn.try_recv().is_ok() {
+            self.locks.release(self.id);
         }
     }
 }
@@ -110,6 +144,20 @@ mod tests {
         assert!(gave_up.await.is_err());
         assert_eq!(locks.len(), 1);
         drop(held);
+        assert_eq!(locks.len(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_waiter_that_gives_up_at_its_turn_passes_the_lock_on() {
+        let locks = ChunkLocks::default();
+        let held = locks.try_take(id(1)).unwrap();
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(locks.take(id(1))));
+        assert!(futures::poll!(&mut first).is_pending());
+        assert!(futures::poll!(&mut second).is_pending());
+        drop(held);
+        assert!(futures::poll!(&mut second).is_pending() && locks.try_take(id(1)).is_none());
+        drop(first);
+        assert!(futures::poll!(&mut second).is_ready());
         assert_eq!(locks.len(), 0);
     }
 }

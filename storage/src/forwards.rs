@@ -14,14 +14,18 @@ use net::{Bulk, Endpoint, Parts};
 use tokio::sync::oneshot;
 use types::{
     access::without_key,
-    id::NodeId,
+    id::{NodeId, TargetId},
+    routing::RoutingInfo,
     rpc::{
         BulkIndex, Caller,
         storage::{ForwardAll, ForwardAllReply, ForwardReply, ForwardRequest, ForwardUpdate},
     },
     status::Status,
     stored_namespace,
+    version::RoutingVersion,
 };
+
+use crate::replica::role::address_of;
 
 type Answer = Result<ForwardReply, Status>;
 
@@ -29,13 +33,39 @@ type Answer = Result<ForwardReply, Status>;
 pub(crate) struct Forwards {
     env: Env,
     endpoint: Endpoint,
+    caller: Caller,
     lanes: Mutex<Gather<Queued>>,
+}
+
+/// Where a map says that the successor of a target is.
+#[derive(Debug)]
+pub(crate) struct Successor {
+    pub(crate) target: TargetId,
+    pub(crate) routing: RoutingVersion,
+    node: NodeId,
+    address: String,
+    /// The address without a key, for people.
+    name: Arc<str>,
+}
+
+impl Successor {
+    /// # Errors
+    /// When the map has no address for it.
+    pub(crate) fn of(map: &RoutingInfo, target: TargetId) -> Result<Self, Status> {
+        let (address, entry) = (address_of(map, target)?, map.targets.get(&target));
+        Ok(Self {
+            target,
+            routing: map.version,
+            node: entry.expect("a target with an address has a node").node,
+            name: without_key(&address).into(),
+            address,
+        })
+    }
 }
 
 /// One attempt to forward a change.
 pub(crate) struct Outgoing {
-    pub(crate) address: String,
-    pub(crate) caller: Caller,
+    pub(crate) to: Arc<Successor>,
     pub(crate) request: ForwardRequest,
     pub(crate) payload: Option<SharedBuf>,
     pub(crate) until: Instant,
@@ -77,27 +107,25 @@ impl Entry for Queued {
 }
 
 impl Forwards {
-    pub(crate) fn new(env: &Env, endpoint: &Endpoint) -> Arc<Self> {
+    pub(crate) fn new(env: &Env, endpoint: &Endpoint, caller: Caller) -> Arc<Self> {
         Arc::new(Self {
             env: env.clone(),
             endpoint: endpoint.clone(),
+            caller,
             lanes: Mutex::default(),
         })
     }
 
-    /// Sends a change to this node once.
-    pub(crate) async fn forward(self: &Arc<Self>, node: NodeId, outgoing: Outgoing) -> Answer {
+    /// Sends a change once.
+    pub(crate) async fn forward(self: &Arc<Self>, outgoing: Outgoing) -> Answer {
         // The chunks of the namespace have other connections than a batch.
         if outgoing.bytes() > SMALL_MAX || stored_namespace::owns(outgoing.request.chunk.inode) {
             return pin_with(|| self.send_alone(&outgoing)).await;
         }
         let (done, answer) = oneshot::channel();
-        let _step = trace::step(
-            "storage.forward",
-            Subject::Peer(without_key(&outgoing.address).into()),
-        );
+        let _step = trace::step("storage.forward", Subject::Peer(outgoing.to.name.clone()));
         self.gather(
-            node,
+            outgoing.to.node,
             Queued {
                 outgoing,
                 trace: trace::current_id(),
@@ -109,8 +137,7 @@ impl Forwards {
 
     async fn send_alone(&self, outgoing: &Outgoing) -> Answer {
         let Outgoing {
-            address,
-            caller,
+            to,
             request,
             payload,
             until,
@@ -121,7 +148,7 @@ impl Forwards {
         };
         self.endpoint
             .for_chunks_of(request.chunk.inode)
-            .call::<ForwardUpdate>(address, caller, request, bulk, *until)
+            .call::<ForwardUpdate>(&to.address, &self.caller, request, bulk, *until)
             .await
             .result
     }
@@ -131,6 +158,7 @@ impl Forwards {
             return waiting.tell(0, self.send_alone(&all[0]).await);
         };
         let (mut bulk, mut until) = (Bulk::default(), first.until);
+        bulk.sources.reserve(all.len());
         let numbered = all.iter().map(|outgoing| {
             let source = BulkIndex(u16::try_from(bulk.sources.len()).unwrap_or(u16::MAX));
             bulk.sources.extend(outgoing.payload.clone());
@@ -149,8 +177,8 @@ impl Forwards {
         let hand_on =
             |ForwardAllReply { results, parts }, _| waiting.tell_all(&parts, results.into_iter());
         let called = self.endpoint.call_in_parts::<ForwardAll>(
-            &first.address,
-            &first.caller,
+            &first.to.address,
+            &self.caller,
             parts,
             until,
             hand_on,

@@ -38,6 +38,7 @@ use crate::{
     map_file::MapFile,
     metrics,
     replica::role::{Refusal, Standing},
+    serve::confirm::Rounds,
     target::{Target, View, changes::Changes},
 };
 
@@ -81,6 +82,7 @@ pub(crate) struct Node {
     pub(crate) endpoint: Endpoint,
     /// Reads wait for these, so they must not wait behind updates (protocol FA3).
     pub(crate) for_confirmations: Endpoint,
+    pub(crate) confirmations: Rounds,
     pub(crate) routing: RoutingCache,
     pub(crate) polling: Polling,
     /// `None` without scrubs.
@@ -154,6 +156,16 @@ impl Targets {
     }
 }
 
+fn caller(client: ClientId, request: RequestId) -> Caller {
+    Caller {
+        client,
+        request,
+        identity: Identity::root(),
+        grant: None,
+        fields: RequestFields::default(),
+    }
+}
+
 fn log_left_out(count: u64) {
     if count > 0 {
         tracing::info!(count, "more targets were made, began a resync or ended one");
@@ -173,8 +185,9 @@ impl Node {
         let client = ClientId(parts.env.random_u128());
         let (repairs, damages) = mpsc::channel(REPAIRS_MAX);
         Self {
-            forwards: Forwards::new(&parts.env, &parts.endpoint),
+            forwards: Forwards::new(&parts.env, &parts.endpoint, caller(client, RequestId(0))),
             for_confirmations: parts.endpoint.for_urgent_calls(),
+            confirmations: Rounds::default(),
             env: parts.env,
             id: parts.id,
             endpoint: parts.endpoint,
@@ -206,13 +219,8 @@ impl Node {
 
     /// The caller in a request that this process makes.
     pub(crate) fn caller(&self) -> Caller {
-        Caller {
-            client: self.client,
-            request: RequestId(self.next_request.fetch_add(1, Ordering::Relaxed)),
-            identity: Identity::root(),
-            grant: None,
-            fields: RequestFields::default(),
-        }
+        let request = self.next_request.fetch_add(1, Ordering::Relaxed);
+        caller(self.client, RequestId(request))
     }
 
     /// Stands for no tag. No client has it, and no replica stores it.

@@ -33,6 +33,7 @@ use types::{
     chain::Chain,
     chunk::{ChunkId, ContentDigest},
     id::{ChainId, InodeId, TargetId},
+    routing::RoutingInfo,
     rpc::storage::Marker,
     status::{Status, StatusCode},
     target::{LocalState, PublicState},
@@ -43,6 +44,7 @@ use self::{changes::Changes, progress::Progress, unconfirmed::Unconfirmed};
 use crate::{
     chunk_locks::{ChunkLock, ChunkLocks},
     disk::Disk,
+    forwards::Successor,
     replica::{dedup::DedupTable, rank::Rank},
 };
 
@@ -81,6 +83,8 @@ pub(crate) struct Target {
     pub(crate) disk: Arc<Disk>,
     pub(crate) dedup: Mutex<DedupTable>,
     view: watch::Sender<Arc<View>>,
+    /// Where the last change was forwarded to.
+    successor: Mutex<Option<Arc<Successor>>>,
     locks: ChunkLocks,
     /// Every update holds it shared. Reopening the target holds it alone, so that no update from
     /// before continues afterwards.
@@ -119,7 +123,7 @@ pub(crate) struct Target {
 /// The right to change one chunk.
 #[derive(Debug)]
 pub(crate) struct LockedChunk<'a> {
-    _lock: ChunkLock,
+    _lock: ChunkLock<'a>,
     _open_lock: RwLockReadGuard<'a, ()>,
 }
 
@@ -131,6 +135,7 @@ impl Target {
             disk,
             dedup: Mutex::default(),
             view: watch::Sender::new(Arc::new(view)),
+            successor: Mutex::default(),
             locks: ChunkLocks::default(),
             open_lock: RwLock::new(()),
             unconfirmed: Unconfirmed::default(),
@@ -220,11 +225,51 @@ impl Target {
         self.view.borrow().chain.head() != Some(self.id)
     }
 
+    /// Where the map says that `successor` is.
+    ///
+    /// # Errors
+    /// When the map has no address for it.
+    pub(crate) fn find(
+        &self,
+        map: &RoutingInfo,
+        successor: TargetId,
+    ) -> Result<Arc<Successor>, Status> {
+        let mut last = self.successor.lock();
+        Ok(match &*last {
+            Some(it) if (it.target, it.routing) == (successor, map.version) => it.clone(),
+            _ => last
+                .insert(Arc::new(Successor::of(map, successor)?))
+                .clone(),
+        })
+    }
+
     /// Waits for the chunk lock.
     ///
     /// # Errors
     /// DeadlineExceeded: this request has done nothing.
     pub(crate) async fn lock_chunk(
+        &self,
+        env: &Env,
+        chunk: ChunkId,
+        deadline: Instant,
+    ) -> Result<LockedChunk<'_>, Status> {
+        if let Ok(open) = self.open_lock.try_read()
+            && let Some(lock) = self.locks.try_take(chunk)
+        {
+            return Ok(self.locked(open, lock));
+        }
+        Box::pin(self.wait_for_chunk(env, chunk, deadline)).await
+    }
+
+    fn locked<'a>(&self, open: RwLockReadGuard<'a, ()>, lock: ChunkLock<'a>) -> LockedChunk<'a> {
+        *self.digest.lock() = None;
+        LockedChunk {
+            _open_lock: open,
+            _lock: lock,
+        }
+    }
+
+    async fn wait_for_chunk(
         &self,
         env: &Env,
         chunk: ChunkId,
@@ -237,11 +282,7 @@ impl Target {
                 Ok(open) => open,
                 Err(_) => self.open_lock.read().await,
             };
-            *self.digest.lock() = None;
-            LockedChunk {
-                _open_lock: open,
-                _lock: self.locks.take(chunk).await,
-            }
+            self.locked(open, self.locks.take(chunk).await)
         });
         let locked = trace::waiting_for("chunk lock", subject, locked);
         env.timeout_at(deadline, locked).await.map_err(|_| {

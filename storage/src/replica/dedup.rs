@@ -7,7 +7,10 @@
 //! bounded by age and by length. It knows the age of the newest result that it has forgotten, so
 //! that an older retry is refused instead of running again (protocol W15).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, btree_map},
+    time::Duration,
+};
 
 use common::env::Instant;
 use types::{
@@ -182,25 +185,15 @@ impl DedupTable {
         done: UpdateDone,
         now: Instant,
     ) {
-        if !self.is_behind(tag) {
-            self.put(tag, chunk, State::Done(done), now);
-        }
+        self.put(tag, chunk, State::Done(done), now);
     }
 
     /// A version that `tag` made was found when the target was opened.
     pub(crate) fn record_pending(&mut self, tag: UpdateTag, chunk: ChunkId, now: Instant) {
-        if !self.is_behind(tag) {
-            self.put(tag, chunk, State::Open, now);
-        }
+        self.put(tag, chunk, State::Open, now);
     }
 
-    /// Whether the channel has had a later update than `tag`.
-    fn is_behind(&self, tag: UpdateTag) -> bool {
-        self.entries
-            .get(&(tag.client, tag.channel))
-            .is_some_and(|entry| entry.seq > tag.seq)
-    }
-
+    /// Does nothing if the channel has had a later update than `tag`.
     fn put(&mut self, tag: UpdateTag, chunk: ChunkId, state: State, now: Instant) {
         let entry = Entry {
             seq: tag.seq,
@@ -208,7 +201,10 @@ impl DedupTable {
             state,
             touched: now,
         };
-        self.entries.insert((tag.client, tag.channel), entry);
+        match self.entries.entry((tag.client, tag.channel)) {
+            btree_map::Entry::Occupied(known) if known.get().seq > tag.seq => return,
+            known => drop(known.insert_entry(entry)),
+        }
         if self.entries.len() >= self.sweep_at {
             self.sweep(now);
         }

@@ -219,9 +219,11 @@ pub(super) fn not_written(
 /// update.
 async fn commit(node: &Node, target: &Target, new: &NewVersion) -> Result<UpdateDone, Status> {
     let engine = target.disk.engine()?;
-    let version = target.view().chain.version;
-    if target.is_follower() {
+    let view = target.view();
+    let version = view.chain.version;
+    if view.chain.head() != Some(target.id) {
         target.unconfirmed.add(new.chunk, new.update_version);
+        node.confirmations.note_version();
     }
     let committed = engine
         .commit(target.key(new.chunk), new.update_version, version)

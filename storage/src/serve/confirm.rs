@@ -11,9 +11,20 @@
 //! before it serves, and the target that resyncs it first has the head confirm all that it holds
 //! itself (`everything`).
 
-use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{
+    ops::RangeInclusive,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
-use common::{backoff::Backoff, env::Instant, shutdown::ShutdownSignal};
+use common::{
+    backoff::Backoff,
+    env::{Env, Instant},
+    shutdown::ShutdownSignal,
+};
 use futures::{FutureExt as _, StreamExt, stream};
 use types::{
     chunk::ChunkId,
@@ -31,9 +42,12 @@ use crate::{
     target::{Target, unconfirmed},
 };
 
-/// How long versions are collected before the head is asked about them. A read that needs one
-/// earlier asks at once.
+/// How long versions are collected at least before the head is asked about them. A read that needs
+/// one earlier asks at once.
 const GATHER: Duration = Duration::from_millis(50);
+/// They are collected for up to so many of these periods, while the node gets more of them and no
+/// read needs one.
+const PERIODS_MAX: u32 = 20;
 /// The longest pause after questions that confirmed nothing.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the head may take to answer: it waits for updates under way.
@@ -48,6 +62,41 @@ const LOCK_LIMIT: Duration = Duration::from_millis(20);
 /// Chunks of one question that the head waits for at a time.
 const WAITS_PARALLEL: usize = 64;
 
+/// Decides when the followers of a node ask their heads in the background.
+#[derive(Debug, Default)]
+pub(crate) struct Rounds {
+    /// Whether a follower has committed a version in this period.
+    has_more: AtomicBool,
+    /// Whether a read has had to ask in this round.
+    is_wanted: AtomicBool,
+    ended: AtomicU64,
+    /// The first follower that waits for a round holds this, and times it for all.
+    timing: tokio::sync::Mutex<()>,
+}
+
+impl Rounds {
+    /// Notes that a follower has another version to ask about.
+    pub(crate) fn note_version(&self) {
+        self.has_more.store(true, Relaxed);
+    }
+
+    async fn next(&self, env: &Env) {
+        let before = self.ended.load(Relaxed);
+        let _timing = self.timing.lock().await;
+        if self.ended.load(Relaxed) != before {
+            return;
+        }
+        for _ in 0..PERIODS_MAX {
+            self.has_more.store(false, Relaxed);
+            env.sleep(GATHER).await;
+            if self.is_wanted.swap(false, Relaxed) || !self.has_more.load(Relaxed) {
+                break;
+            }
+        }
+        self.ended.fetch_add(1, Relaxed);
+    }
+}
+
 /// Waits until the head has committed the version of a chunk that this target has committed.
 ///
 /// # Errors
@@ -59,6 +108,7 @@ pub(crate) async fn chunk(
     deadline: Instant,
 ) -> Result<(), Status> {
     metrics::version_asked();
+    node.confirmations.is_wanted.store(true, Relaxed);
     until_confirmed(node, target, chunk..=chunk, deadline).await
 }
 
@@ -72,6 +122,7 @@ pub(crate) async fn file(
     inode: InodeId,
     deadline: Instant,
 ) -> Result<(), Status> {
+    node.confirmations.is_wanted.store(true, Relaxed);
     until_confirmed(node, target, unconfirmed::of_inodes(inode, inode), deadline).await
 }
 
@@ -155,34 +206,29 @@ async fn ask(
 
 /// Asks in the background, so that most reads need not.
 pub(crate) async fn run(node: Arc<Node>, target: Arc<Target>, mut end: ShutdownSignal) {
-    let (mut backoff, mut in_vain) = (Backoff::new(GATHER, PAUSE_MAX), 0_u32);
-    loop {
-        let open = target.unconfirmed.list(unconfirmed::all());
-        let pause = if open.is_empty() {
-            tokio::select! {
-                () = target.unconfirmed.added() => {}
-                () = end.wait() => return,
-            }
-            GATHER
-        } else {
-            let until = node.env.now() + ANSWER_LIMIT;
-            let asked = ask(&node, &target, &open, until).await;
-            if target.unconfirmed.is_any_gone(&open) {
+    let asking = async {
+        let (mut backoff, mut in_vain) = (Backoff::new(GATHER, PAUSE_MAX), 0_u32);
+        loop {
+            target.unconfirmed.until_any().await;
+            node.confirmations.next(&node.env).await;
+            let open = target.unconfirmed.list(unconfirmed::all());
+            let asked = ask(&node, &target, &open, node.env.now() + ANSWER_LIMIT).await;
+            if open.is_empty() || target.unconfirmed.is_any_gone(&open) {
                 (backoff, in_vain) = (Backoff::new(GATHER, PAUSE_MAX), 0);
-                GATHER
-            } else {
-                in_vain += 1;
-                if in_vain == IN_VAIN_MAX {
-                    let (target, (chunk, version)) = (target.id.0, open[0]);
-                    tracing::warn!(target, %chunk, %version, ?asked, "the head does not commit what this target has");
-                }
-                backoff.next_delay(&node.env)
+                continue;
             }
-        };
-        tokio::select! {
-            () = node.env.sleep(pause) => {}
-            () = end.wait() => return,
+            in_vain += 1;
+            if in_vain == IN_VAIN_MAX {
+                let (target, (chunk, version)) = (target.id.0, open[0]);
+                tracing::warn!(target, %chunk, %version, ?asked, "the head does not commit what this target has");
+            }
+            node.env.sleep(backoff.next_delay(&node.env)).await;
         }
+    };
+    tokio::select! {
+        biased;
+        () = end.wait() => {}
+        () = asking => {}
     }
 }
 
@@ -264,5 +310,42 @@ async fn wait(
             }
         }
         return self::committed(target, chunk);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How long two followers wait for a round, while `event` happens every 10 ms for so long.
+    async fn round(busy: Duration, event: impl Fn(&Rounds)) -> Duration {
+        let (env, rounds) = (Env::seeded(1), Rounds::default());
+        let began = env.now();
+        let events = async {
+            env.sleep(Duration::from_millis(5)).await;
+            while env.now() - began < busy {
+                event(&rounds);
+                env.sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let waits = async {
+            tokio::join!(rounds.next(&env), rounds.next(&env));
+            env.now() - began
+        };
+        tokio::join!(waits, events).0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_round_ends_when_the_writes_end_or_a_read_has_had_to_ask() {
+        assert_eq!(round(Duration::ZERO, |_| {}).await, GATHER);
+        assert_eq!(round(3 * GATHER, Rounds::note_version).await, 4 * GATHER);
+        let endless = 2 * PERIODS_MAX * GATHER;
+        let longest = round(endless, Rounds::note_version).await;
+        assert_eq!(longest, PERIODS_MAX * GATHER);
+        let with_reads = |rounds: &Rounds| {
+            rounds.note_version();
+            rounds.is_wanted.store(true, Relaxed);
+        };
+        assert_eq!(round(endless, with_reads).await, GATHER);
     }
 }

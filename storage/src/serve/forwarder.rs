@@ -13,7 +13,7 @@ use types::{
     chain::ChainTarget,
     checksum::Checksum,
     chunk::{ChunkId, UpdateTag},
-    id::{ClientId, NodeId},
+    id::ClientId,
     rpc::{
         BulkIndex,
         storage::{Change, ForwardRequest},
@@ -28,15 +28,14 @@ use crate::{
     forwards::Outgoing,
     metrics,
     node::Node,
-    replica::{
-        forward::{Attempt, ChainPosition, Forward, Forwarded, Next, Then},
-        role::address_of,
-    },
+    replica::forward::{Attempt, ChainPosition, Forward, Forwarded, Next, Then},
     target::{Target, View},
 };
 
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Most requests end sooner than this, so their chains are not watched.
+const WATCHED_AFTER: Duration = Duration::from_millis(50);
 
 /// A version to be made.
 #[derive(Clone, Debug)]
@@ -147,33 +146,43 @@ impl<'a> Forwarder<'a> {
     }
 
     async fn attempt(&mut self, view: &View, to: ChainTarget, whole: bool) -> Attempt {
-        match self.prepare(view, to, whole).await {
-            Ok((node, outgoing)) => self.send(to, node, outgoing).await,
+        let content = if whole {
+            Box::pin(self.pending_content()).await.map(Some)
+        } else {
+            Ok(None)
+        };
+        let outgoing = match content.and_then(|content| self.prepare(view, to, content)) {
+            Ok(outgoing) => outgoing,
             Err(status) if status.code == StatusCode::ChunkCorrupt => {
                 self.node
                     .report_damage(self.target, self.new.chunk, &status);
-                Attempt::Unreadable(status)
+                return Attempt::Unreadable(status);
             }
-            Err(status) => Attempt::NotSent(status),
-        }
+            Err(status) => return Attempt::NotSent(status),
+        };
+        let (env, call) = (&self.node.env, self.node.forwards.forward(outgoing));
+        let mut call = pin!(call);
+        let reply = match env.timeout(WATCHED_AFTER, &mut call).await {
+            Ok(reply) => reply,
+            Err(_) => tokio::select! {
+                biased;
+                reply = call => reply,
+                () = Box::pin(self.until_moved(to)) => return Attempt::Moved,
+            },
+        };
+        reply.map_or_else(Attempt::Failed, |it| Attempt::Done(it, view.chain.version))
     }
 
-    async fn prepare(
-        &mut self,
+    /// Makes the request for the change, or for the whole `content` of its version.
+    fn prepare(
+        &self,
         view: &View,
         to: ChainTarget,
-        whole: bool,
-    ) -> Result<(NodeId, Outgoing), Status> {
-        let map = self.node.routing.current();
-        let address = address_of(&map, to.id)?;
-        let node = map
-            .targets
-            .get(&to.id)
-            .map(|it| it.node)
-            .expect("a target with an address has a node");
+        content: Option<(SharedBuf, Checksum)>,
+    ) -> Result<Outgoing, Status> {
+        let to = self.target.find(&self.node.routing.current(), to.id)?;
         let new = self.new;
-        let (change, payload, checksum) = if whole {
-            let (content, checksum) = Box::pin(self.pending_content()).await?;
+        let (change, payload, checksum) = if let Some((content, checksum)) = content {
             let length = u32::try_from(content.len()).unwrap_or(u32::MAX);
             (Change::Replace { length }, Some(content), checksum)
         } else {
@@ -195,17 +204,12 @@ impl<'a> Forwarder<'a> {
             sharer: new.sharer,
             horizon: self.target.forgotten.lock().version,
         };
-        let (caller, until) = (self.node.caller(), self.deadline);
-        Ok((
-            node,
-            Outgoing {
-                address,
-                caller,
-                request,
-                payload,
-                until,
-            },
-        ))
+        Ok(Outgoing {
+            to,
+            request,
+            payload,
+            until: self.deadline,
+        })
     }
 
     /// The whole pending version, read once.
@@ -224,22 +228,15 @@ impl<'a> Forwarder<'a> {
         Ok(self.content.insert((out.data, out.checksum)).clone())
     }
 
-    /// Sends one request. Returns early when the successor changes.
-    async fn send(&self, to: ChainTarget, node: NodeId, outgoing: Outgoing) -> Attempt {
-        let version = outgoing.request.chain_version;
-        let call = pin!(self.node.forwards.forward(node, outgoing));
+    /// Waits until `to` is not the successor any more.
+    async fn until_moved(&self, to: ChainTarget) {
         let mut views = self.target.subscribe();
         let moved = views.wait_for(|view| match position_of(self.target, view) {
             ChainPosition::Before(successor) => successor.id != to.id,
             ChainPosition::Tail | ChainPosition::Outside => true,
         });
-        tokio::select! {
-            reply = call => match reply {
-                Ok(reply) => Attempt::Done(reply, version),
-                Err(status) => Attempt::Failed(status),
-            },
-            _ = moved => Attempt::Moved,
-        }
+        // This cannot fail, because the target is borrowed and so still exists.
+        let _gone = moved.await.is_err();
     }
 }
 

@@ -1,6 +1,6 @@
 //! Runs a client's update at the head (protocol W1 to W3).
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use common::{
     buf::SharedBuf,
@@ -67,7 +67,8 @@ async fn admit(
         .count_written(payload.as_ref().map_or(0, |payload| payload.len()));
     let view = node.catch_up(&target, item.chain_version, deadline).await;
     let head = |standing: &Standing<'_>| standing.check_head(item.chain_version);
-    node.check(&target, &view, head)?;
+    let now = node.env.now();
+    node.check_at(now, &target, &view, head)?;
     check_chunk(node, &target, item.chunk)?;
     check_update(
         item.update,
@@ -81,7 +82,7 @@ async fn admit(
         .forward_budget
         .take(view.behind(target.id), bytes, sharer)?;
     let (tag, chunk) = (item.tag, item.chunk);
-    match begin(&target, &item, age, node.env.now())? {
+    match begin(&target, &item, age, now)? {
         Arrival::Answer(done) => return Ok(done),
         Arrival::Refused(status) => return Err(status),
         Arrival::Busy => {
@@ -104,11 +105,12 @@ async fn admit(
         }
         Arrival::Run => {}
     }
-    let admitted = Admitted {
+    let mut admitted = Admitted {
         node,
-        target: target.clone(),
+        target: &target,
         tag,
         chunk,
+        done: None,
     };
     let done = run(node, &target, &item, payload, sharer, deadline).await;
     let done = done.inspect_err(|status| {
@@ -116,9 +118,7 @@ async fn admit(
             target.dedup.lock().refuse(tag, status.clone());
         }
     })?;
-    let now = node.env.now();
-    target.dedup.lock().record(tag, chunk, done.clone(), now);
-    drop(admitted);
+    admitted.done = Some(done.clone());
     Ok(done)
 }
 
@@ -268,19 +268,20 @@ pub(crate) fn check_payload(
     Err(Status::new(StatusCode::ChecksumMismatch, why).refused())
 }
 
-/// An update that `DedupTable::begin` admitted. Releases the channel when it is dropped without a
-/// result, even by a panic.
+/// An update that `DedupTable::begin` admitted. Dropping it stores the result, or releases the
+/// channel if there is none, even after a panic.
 struct Admitted<'a> {
     node: &'a Node,
-    target: Arc<Target>,
+    target: &'a Target,
     tag: UpdateTag,
     chunk: ChunkId,
+    done: Option<UpdateDone>,
 }
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
         let now = self.node.env.now();
         let mut dedup = self.target.dedup.lock();
-        dedup.finish(self.tag, self.chunk, None, now);
+        dedup.finish(self.tag, self.chunk, self.done.take(), now);
     }
 }

@@ -18,8 +18,13 @@ impl Unconfirmed {
     /// Called before the version is committed, so that no reader sees the version without this
     /// entry.
     pub(crate) fn add(&self, chunk: ChunkId, version: ChunkVersion) {
-        self.versions.lock().insert(chunk, version);
-        self.added.notify_one();
+        let mut versions = self.versions.lock();
+        let is_first = versions.is_empty();
+        versions.insert(chunk, version);
+        drop(versions);
+        if is_first {
+            self.added.notify_one();
+        }
     }
 
     pub(crate) fn contains(&self, chunk: ChunkId) -> bool {
@@ -40,9 +45,11 @@ impl Unconfirmed {
         self.versions.lock().remove(&chunk);
     }
 
-    /// Waits until a version is added.
-    pub(crate) async fn added(&self) {
-        self.added.notified().await;
+    /// Waits until there is a version. Only one task may wait.
+    pub(crate) async fn until_any(&self) {
+        while self.versions.lock().is_empty() {
+            self.added.notified().await;
+        }
     }
 
     /// The first of these that is still unconfirmed.
