@@ -24,6 +24,7 @@ mod failure;
 mod gaps;
 mod journal;
 mod open;
+mod range_set;
 mod record_cache;
 mod rotator;
 mod space;
@@ -327,12 +328,10 @@ impl Snapshot for SharedView {
             return shared.checked(shared.engine.get(&view.snapshot, key));
         }
         if let Some(value) = shared.cache.get(key, view.version) {
-            return Ok(Some(value));
+            return Ok(value);
         }
         let found = shared.checked(shared.engine.get(&view.snapshot, key))?;
-        if let Some(value) = &found {
-            shared.cache.offer(key, value, view.version);
-        }
+        shared.cache.offer(key, found.as_deref(), view.version);
         Ok(found)
     }
 

@@ -92,6 +92,17 @@ impl fmt::Debug for KeyRange {
     }
 }
 
+/// The first 16 bytes of a key as a number, which is quicker to compare. Of two keys with different
+/// heads, the one with the smaller head comes first.
+pub(crate) fn head(key: &[u8]) -> u128 {
+    let padded = || {
+        let mut bytes = [0; 16];
+        bytes[..key.len()].copy_from_slice(key);
+        bytes
+    };
+    u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
+}
+
 /// The smallest key greater than `key`.
 pub fn successor(key: &[u8]) -> Bytes {
     brief(key, &[0])

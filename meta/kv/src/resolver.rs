@@ -7,14 +7,18 @@
 //! to be remembered.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Bound::{Excluded, Included},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     time::Duration,
 };
 
 use common::env::Instant;
 
-use crate::{error::KvError, key::KeyRange, limits, transaction::CommitVersion};
+use crate::{
+    error::KvError,
+    key::{KeyRange, head},
+    limits,
+    transaction::CommitVersion,
+};
 
 /// The interval at which the current version is stored with its time. These samples determine the
 /// oldest version.
@@ -23,8 +27,12 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 /// The most writes that are remembered. Each takes about 150 bytes.
 pub(crate) const ENTRIES_MAX: usize = 100_000;
 
-/// Most keys need no allocation.
-type Key = smallvec::SmallVec<u8, 32>;
+/// A key with its `head`, which decides most comparisons. Most keys need no allocation.
+type Key = (u128, smallvec::SmallVec<u8, 32>);
+
+fn key_of(key: &[u8]) -> Key {
+    (head(key), key.into())
+}
 
 #[derive(Debug)]
 pub(crate) struct Resolver {
@@ -96,9 +104,8 @@ impl Resolver {
         if range.is_empty() {
             return false;
         }
-        let bounds = (Included(range.begin.as_ref()), Excluded(range.end.as_ref()));
-        self.points
-            .range::<[u8], _>(bounds)
+        let from = self.points.range(key_of(&range.begin)..);
+        from.take_while(|(key, _version)| *key.1 < *range.end)
             .any(|(_key, version)| *version > read_version)
     }
 
@@ -119,7 +126,7 @@ impl Resolver {
 
     /// Remembers that a commit has written one key.
     pub(crate) fn record_key(&mut self, version: CommitVersion, key: &[u8]) {
-        let key: Key = key.into();
+        let key = key_of(key);
         self.points.insert(key.clone(), version);
         self.point_log.push_back((version, key));
     }
@@ -156,8 +163,10 @@ impl Resolver {
             && *written <= version
             && let Some((_version, key)) = self.point_log.pop_front()
         {
-            if self.points.get(&key).is_some_and(|last| *last <= version) {
-                self.points.remove(&key);
+            if let Entry::Occupied(last) = self.points.entry(key)
+                && *last.get() <= version
+            {
+                last.remove();
             }
         }
         while self

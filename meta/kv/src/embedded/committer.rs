@@ -209,6 +209,7 @@ impl Committer {
         let view = shared.view.lock().clone();
         let base = Latest {
             engine: &shared.engine,
+            cache: (&shared.cache, view.version),
             snapshot: &view.snapshot,
         };
         let mut batch = Batch::new(&base);

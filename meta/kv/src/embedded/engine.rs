@@ -15,7 +15,7 @@ use fjall::{
 };
 use journal::{JournalError, VERSION_KEY, Versions};
 
-use super::{config::EmbeddedConfig, journal::Journal, trees::Trees};
+use super::{config::EmbeddedConfig, journal::Journal, record_cache::RecordCache, trees::Trees};
 use crate::{
     batch::{Base, Changes},
     error::KvError,
@@ -216,12 +216,15 @@ impl Engine {
 /// The latest version, which the committer reads.
 pub(super) struct Latest<'a> {
     pub(super) engine: &'a Engine,
+    pub(super) cache: (&'a RecordCache, CommitVersion),
     pub(super) snapshot: &'a fjall::Snapshot,
 }
 
 impl Base for Latest<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, KvError> {
-        self.engine.get(self.snapshot, key)
+        let (cache, version) = self.cache;
+        let cached = cache.get(key, version);
+        cached.map_or_else(|| self.engine.get(self.snapshot, key), Ok)
     }
 
     fn keys(&self, range: &KeyRange) -> Result<Vec<Bytes>, KvError> {

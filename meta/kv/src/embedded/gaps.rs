@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use common::sync::Mutex;
 
+use super::range_set::RangeSet;
 use crate::{key::KeyRange, transaction::CommitVersion};
 
 /// The most gaps. When there are so many, the next new one replaces all.
@@ -27,7 +28,7 @@ type Known = BTreeMap<Bytes, (Bytes, CommitVersion)>;
 /// The ranges of queues that have no keys, so that reads need not step over their tombstones.
 pub(super) struct Gaps {
     /// See `EmbeddedConfig::queues`. All gaps lie in them.
-    queues: Vec<KeyRange>,
+    queues: RangeSet,
     known: Mutex<Known>,
 }
 
@@ -61,17 +62,15 @@ fn remove(known: &mut Known, range: &KeyRange) {
 impl Gaps {
     pub(super) fn new(queues: &[KeyRange]) -> Self {
         Self {
-            queues: queues.to_vec(),
+            queues: RangeSet::new(queues),
             known: Mutex::default(),
         }
     }
 
     /// Whether the other functions may be called with this range and its parts.
     pub(super) fn is_in_queue(&self, range: &KeyRange) -> bool {
-        self.queues
-            .iter()
-            .any(|queue| queue.contains(&range.begin) && range.end <= queue.end)
-            && !range.is_empty()
+        let queue = self.queues.find(&range.begin);
+        queue.is_some_and(|queue| range.end <= queue.end) && !range.is_empty()
     }
 
     /// The parts of a range that can have keys in this version, in order.
@@ -104,7 +103,7 @@ impl Gaps {
 
     /// Notes that any key is about to exist.
     pub(super) fn cut(&self, key: &[u8]) {
-        if self.queues.iter().any(|queue| queue.contains(key)) {
+        if self.queues.find(key).is_some() {
             remove(&mut self.known.lock(), &KeyRange::single(key));
         }
     }

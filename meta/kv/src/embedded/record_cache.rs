@@ -7,7 +7,8 @@
 //! keys, and the positions of its records. Its content is valid for all versions since that one,
 //! because the committer updates the cache before the new version can be read. So a reader at an
 //! earlier version finds nothing here, and a record that such a reader has found in the tree is not
-//! added.
+//! added. The cache also knows keys that a reader has not found, because most operations check that
+//! some records do not exist.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -27,6 +28,8 @@ const RECORD_BYTES: usize = 64;
 const RECORD_BYTES_MAX: usize = 1000;
 /// The lengths of key and value, each as u16, precede them.
 const HEADER: usize = 4;
+/// The length of the value of a key that does not exist.
+const MISSING: u16 = u16::MAX;
 /// A slot of a bucket has the position of a record in the ring buffer, and from this bit on a part
 /// of the hash of its key.
 const TAG_SHIFT: u32 = 56;
@@ -63,8 +66,8 @@ impl RecordCache {
         }
     }
 
-    /// The value of `key` at `version`, if it is cached.
-    pub(super) fn get(&self, key: &[u8], version: CommitVersion) -> Option<Bytes> {
+    /// What a read of `key` at `version` finds, if that is cached.
+    pub(super) fn get(&self, key: &[u8], version: CommitVersion) -> Option<Option<Bytes>> {
         let hash = self.hash(key);
         let shard = self.shard(hash).lock();
         let bucket = shard.bucket(hash);
@@ -72,11 +75,11 @@ impl RecordCache {
             return None;
         }
         let (_slot, value) = shard.find(bucket, hash, key)?;
-        Some(crate::arena::brief(value, &[]))
+        Some(value.map(|value| crate::arena::brief(value, &[])))
     }
 
-    /// Adds a record that was read from the tree at `version`.
-    pub(super) fn offer(&self, key: &[u8], value: &[u8], version: CommitVersion) {
+    /// Adds what a read of the tree has found at `version`.
+    pub(super) fn offer(&self, key: &[u8], value: Option<&[u8]>, version: CommitVersion) {
         let hash = self.hash(key);
         let mut shard = self.shard(hash).lock();
         let bucket = shard.bucket(hash);
@@ -92,7 +95,7 @@ impl RecordCache {
         let bucket = shard.bucket(hash);
         shard.buckets[bucket][0] = version.0;
         match value {
-            Some(value) => shard.put(bucket, hash, key, value),
+            Some(_) => shard.put(bucket, hash, key, value),
             None => shard.remove(bucket, hash, key),
         }
     }
@@ -123,7 +126,7 @@ impl Shard {
     }
 
     /// The slot of `key` in the bucket, and the value.
-    fn find(&self, bucket: usize, hash: u64, key: &[u8]) -> Option<(usize, &[u8])> {
+    fn find(&self, bucket: usize, hash: u64, key: &[u8]) -> Option<(usize, Option<&[u8]>)> {
         let mut slots = self.buckets[bucket].iter().enumerate().skip(1);
         slots.find_map(|(slot, entry)| {
             if entry >> TAG_SHIFT != hash >> TAG_SHIFT {
@@ -135,27 +138,29 @@ impl Shard {
     }
 
     /// The key and value at a position, unless they were overwritten.
-    fn record(&self, position: u64) -> Option<(&[u8], &[u8])> {
+    fn record(&self, position: u64) -> Option<(&[u8], Option<&[u8]>)> {
         if position == 0 || position + (self.ring.len() as u64) < self.end {
             return None;
         }
         let at = &self.ring[self.offset(position)..];
         let length = |at: &[u8]| usize::from(u16::from_le_bytes([at[0], at[1]]));
-        let (key, value) = (length(at), length(&at[2..]));
-        Some(at[HEADER..HEADER + key + value].split_at(key))
+        let ((key, rest), value) = (at[HEADER..].split_at(length(at)), length(&at[2..]));
+        Some((key, (value != usize::from(MISSING)).then(|| &rest[..value])))
     }
 
     fn offset(&self, position: u64) -> usize {
         (position % self.ring.len() as u64) as usize
     }
 
-    fn put(&mut self, bucket: usize, hash: u64, key: &[u8], value: &[u8]) {
+    fn put(&mut self, bucket: usize, hash: u64, key: &[u8], value: Option<&[u8]>) {
+        let length = value.map_or(MISSING, |value| value.len() as u16);
+        let value = value.unwrap_or_default();
         let size = HEADER + key.len() + value.len();
         if size > RECORD_BYTES_MAX.min(self.ring.len()) {
             return self.remove(bucket, hash, key);
         }
         let known = self.find(bucket, hash, key);
-        let known = known.map(|(slot, old)| (slot, old.len()));
+        let known = known.map(|(slot, old)| (slot, old.map_or(0, <[u8]>::len)));
         let (slot, position) = match known {
             // The value is replaced in its position, so that frequently changing records, like the
             // times of a directory, do not fill the ring buffer.
@@ -169,7 +174,7 @@ impl Shard {
         let offset = self.offset(position);
         let at = &mut self.ring[offset..offset + size];
         at[..2].copy_from_slice(&(key.len() as u16).to_le_bytes());
-        at[2..HEADER].copy_from_slice(&(value.len() as u16).to_le_bytes());
+        at[2..HEADER].copy_from_slice(&length.to_le_bytes());
         at[HEADER..HEADER + key.len()].copy_from_slice(key);
         at[HEADER + key.len()..].copy_from_slice(value);
     }
@@ -243,14 +248,12 @@ mod tests {
             let (version, value) = (CommitVersion(at as u64), &history[at][key]);
             match cache.get(&[key as u8], version) {
                 Some(found) => {
-                    assert_eq!(Some(found.as_ref()), value.as_deref());
+                    assert_eq!(found.as_deref(), value.as_deref());
                     hits += 1;
                 }
                 None => {
                     misses += 1;
-                    if let Some(value) = value {
-                        cache.offer(&[key as u8], value, version);
-                    }
+                    cache.offer(&[key as u8], value.as_deref(), version);
                 }
             }
         }
@@ -284,7 +287,7 @@ mod tests {
     fn a_cache_without_memory_finds_nothing() {
         let cache = RecordCache::new(0);
         cache.change(b"key", Some(b"value"), CommitVersion(1));
-        cache.offer(b"key", b"value", CommitVersion(1));
+        cache.offer(b"key", Some(b"value"), CommitVersion(1));
         assert_eq!(cache.get(b"key", CommitVersion(1)), None);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable};
 
+use super::range_set::RangeSet;
 use crate::key::KeyRange;
 
 /// Records moved in one batch.
@@ -17,8 +18,7 @@ const MOVE_MAX: usize = 10_000;
 pub(super) struct Trees {
     pub(super) long_lived: Keyspace,
     pub(super) short_lived: Keyspace,
-    /// Sorted and disjoint; none is empty.
-    short_lived_ranges: Vec<KeyRange>,
+    short_lived_ranges: RangeSet,
     pub(super) memtable_bytes_max: u64,
 }
 
@@ -32,7 +32,7 @@ impl Trees {
         let trees = Self {
             long_lived: database.keyspace("data", &options)?,
             short_lived: database.keyspace("short-lived", &options)?,
-            short_lived_ranges: in_order(short_lived_ranges),
+            short_lived_ranges: RangeSet::new(short_lived_ranges),
             memtable_bytes_max,
         };
         trees.move_records(database)?;
@@ -48,21 +48,14 @@ impl Trees {
     }
 
     pub(super) fn is_short_lived(&self, key: &[u8]) -> bool {
-        let first = self.ranges_from(key).first();
-        first.is_some_and(|range| *range.begin <= *key)
-    }
-
-    /// The ranges of short-lived records that end after a key.
-    fn ranges_from(&self, key: &[u8]) -> &[KeyRange] {
-        let ranges = &self.short_lived_ranges;
-        &ranges[ranges.partition_point(|range| *range.end <= *key)..]
+        self.short_lived_ranges.find(key).is_some()
     }
 
     /// Splits `range` where the tree changes. The parts are in order.
     pub(super) fn parts(&self, range: &KeyRange) -> smallvec::SmallVec<(KeyRange, &Keyspace), 1> {
         let mut parts = smallvec::SmallVec::new();
         let mut rest = range.clone();
-        for short_lived in self.ranges_from(&range.begin) {
+        for short_lived in self.short_lived_ranges.after(&range.begin) {
             let inside = rest.intersection(short_lived);
             if inside.is_empty() {
                 break;
@@ -122,7 +115,7 @@ impl Trees {
     /// Moves records to the tree for short-lived ones that a process with fewer ranges has written
     /// to the other tree.
     fn move_records(&self, database: &Database) -> Result<(), fjall::Error> {
-        for range in &self.short_lived_ranges {
+        for range in self.short_lived_ranges.after(b"") {
             let mut rest = range.clone();
             loop {
                 let bounds = rest.begin.as_ref()..rest.end.as_ref();
@@ -149,21 +142,6 @@ impl Trees {
         }
         Ok(())
     }
-}
-
-fn in_order(ranges: &[KeyRange]) -> Vec<KeyRange> {
-    let mut ranges: Vec<_> = ranges.iter().filter(|range| !range.is_empty()).collect();
-    ranges.sort();
-    let mut in_order: Vec<KeyRange> = Vec::new();
-    for range in ranges {
-        match in_order.last_mut() {
-            Some(last) if range.begin <= last.end => {
-                last.end = range.end.clone().max(last.end.clone());
-            }
-            _ => in_order.push(range.clone()),
-        }
-    }
-    in_order
 }
 
 #[cfg(test)]
