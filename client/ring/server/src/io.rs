@@ -1,10 +1,11 @@
-//! Performs one I/O of a ring that is not part of a `batch`.
+//! Performs one I/O of a ring that is not part of a `batch`, or of `writes`.
 //!
-//! Small I/Os run in the task of their ring, so that many of them share its wake-ups. Each large
-//! one has a task of its own, because computing checksums and copying bytes takes long, and is cut
+//! Small reads run in the task of their ring, so that many of them share its wake-ups. Each large
+//! I/O has a task of its own, because computing checksums and copying bytes takes long, and is cut
 //! into pieces that run in parallel.
 
 pub(crate) mod batch;
+pub(crate) mod writes;
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +18,12 @@ use std::{
 };
 
 use client::Found;
-use common::{buf::Loan, env::pin_with, sync::Mutex, trace};
+use common::{
+    buf::Loan,
+    env::pin_with,
+    sync::Mutex,
+    trace::{self, Work},
+};
 use files::{
     Departures, Freshness, Landed, Needs, ReadInto, Requester, Route, Tenant, WriteOptions,
 };
@@ -152,6 +158,23 @@ impl Io {
             && (1..=SMALL_BYTES).contains(&self.length)
             && shared.files.until_resumed(self.file.open.inode).is_none()
     }
+
+    /// Whether it is a write that shares its permits with others.
+    pub(crate) fn is_small_write(&self, kind: &Kind) -> bool {
+        kind.direction == Direction::Write && (1..=SMALL_BYTES).contains(&self.length)
+    }
+
+    /// The route of its piece that begins at `start`.
+    pub(crate) fn route(&self, shared: &RingSessions, kind: &Kind, start: u64) -> Route {
+        let variant = match kind.direction {
+            Direction::Read => Route::Reads,
+            Direction::Write => Route::Writes,
+        };
+        let handle = self.file.open.handle;
+        shared
+            .files
+            .route(handle, self.file_offset + start, variant)
+    }
 }
 
 /// An I/O of a ring that is not part of a batch.
@@ -173,24 +196,11 @@ impl SingleIo {
     pub(crate) async fn perform(self) -> Result<Done, Errno> {
         let env = self.shared.files.env().clone();
         let (started, direction, name) = (env.now(), self.kind.direction, self.name());
-        if let Some(resumed) = self.shared.files.until_resumed(self.io.file.open.inode)
-            && !matches!(
-                env.timeout(
-                    self.shared.files.time_limit(),
-                    self.kind
-                        .requester()
-                        .run(Requester::unless_left(pin!(resumed)))
-                )
-                .await,
-                Ok(Some(()))
-            )
-        {
-            return Err(Errno::IO);
-        }
+        self.until_resumed().await?;
         self.kind.count(&self.shared, &self.io, self.io.length, 1);
         let performed = match self.io.length {
             0 => Ok(Done::verified(0)),
-            1..=SMALL_BYTES => self.perform_small().await,
+            1..=SMALL_BYTES => self.read_small().await,
             _ => {
                 let task = env.spawn("ring-io", self.perform_large());
                 let joined = task.join().await;
@@ -201,6 +211,18 @@ impl SingleIo {
         performed.map_err(|failure| failure.errno(name))
     }
 
+    /// Waits until the updates of the file have ended that the previous process has begun.
+    async fn until_resumed(&self) -> Result<(), Errno> {
+        let files = &self.shared.files;
+        let Some(resumed) = files.until_resumed(self.io.file.open.inode) else {
+            return Ok(());
+        };
+        let resumed = pin!(resumed);
+        let waited = self.kind.requester().run(Requester::unless_left(resumed));
+        let waited = files.env().timeout(files.time_limit(), waited).await;
+        waited.ok().flatten().ok_or(Errno::IO)
+    }
+
     fn name(&self) -> &'static str {
         match self.kind.direction {
             Direction::Read => "ring.read",
@@ -208,10 +230,8 @@ impl SingleIo {
         }
     }
 
-    async fn perform_small(self) -> Result<Done, Failure> {
-        let done = pin_with(|| self.run_in_budget(0..self.io.length)).await;
-        self.refresh_page_cache().await;
-        done
+    async fn read_small(self) -> Result<Done, Failure> {
+        pin_with(|| self.run_piece(0..self.io.length)).await
     }
 
     async fn perform_large(self) -> Result<Done, Failure> {
@@ -222,7 +242,7 @@ impl SingleIo {
             while next < end && failure.is_none() && running.len() < PIECES_MAX {
                 let piece = next..self.end_of_piece(next);
                 next = piece.end;
-                running.push(async { (piece.clone(), self.run_in_budget(piece).await) });
+                running.push(async { (piece.clone(), self.run_piece(piece).await) });
             }
             // All that were started have to end: a write that is given up can still change the file
             // later.
@@ -304,24 +324,44 @@ impl SingleIo {
         self.io.length.min(start + left)
     }
 
-    async fn run_in_budget(&self, piece: Range<u64>) -> Result<Done, Failure> {
+    /// Reads or writes a part of the range.
+    async fn run_piece(&self, piece: Range<u64>) -> Result<Done, Failure> {
         let bytes = usize::try_from(piece.end - piece.start).map_err(|_| Errno::INVAL)?;
-        let (user, priority) = (self.kind.tenant, self.kind.priority);
-        let kind = match self.kind.direction {
-            Direction::Read => Route::Reads,
-            Direction::Write => Route::Writes,
-        };
-        let route = self.shared.files.route(
-            self.io.file.open.handle,
-            self.io.file_offset + piece.start,
-            kind,
-        );
+        let route = self.io.route(&self.shared, &self.kind, piece.start);
+        let work = pin!(async {
+            // The futures are large, so they are allocated only when they start.
+            match self.kind.direction {
+                Direction::Read => pin_with(|| self.read(piece)).await,
+                Direction::Write => pin_with(|| self.write(piece)).await,
+            }
+        });
+        self.run(route, bytes, work).await?
+    }
+
+    /// Runs work on the file as one operation of the user, which needs `bytes` of memory.
+    async fn run<T: Send>(
+        &self,
+        route: Route,
+        bytes: usize,
+        work: Work<'_, T>,
+    ) -> Result<T, Failure> {
+        let (files, user) = (&self.shared.files, self.kind.tenant);
         let running = pin!(async {
-            let memory = pin!(self.shared.budget.take(user, route, priority, bytes));
+            let memory = pin!(
+                self.shared
+                    .budget
+                    .take(user, route, self.kind.priority, bytes)
+            );
             let _memory = Requester::unless_left(memory)
                 .await
                 .ok_or(Errno::CANCELED)?;
-            pin_with(|| self.run(piece, route)).await
+            // The time limit begins after this. Otherwise I/Os would fail only because there are
+            // many.
+            let _permit = files.admit(user, Needs::Storage(route)).await?;
+            // The mount ends.
+            let limited = files.operation(work).ok_or(Errno::NOTCONN)?;
+            let request = trace::Request::new(files.env(), self.name());
+            Ok(trace::watch(files.env(), request, pin!(limited)).await)
         });
         let mut running = pin!(self.kind.requester().run(running));
         tokio::select! {
@@ -329,27 +369,8 @@ impl SingleIo {
             done = &mut running => return done,
             () = self.kind.departures.until_left(ENDED), if self.kind.direction == Direction::Write => {}
         }
-        let _held_back = self.shared.files.hold_back(self.io.file.open.inode);
+        let _held_back = files.hold_back(self.io.file.open.inode);
         running.await
-    }
-
-    /// Reads or writes a part of the range, as one operation of the user. The future is large, so
-    /// callers allocate it only when it starts.
-    async fn run(&self, part: Range<u64>, route: Route) -> Result<Done, Failure> {
-        let files = &self.shared.files;
-        // The time limit begins after this. Otherwise I/Os would fail only because there are many.
-        let _permit = files.admit(self.kind.tenant, Needs::Storage(route)).await?;
-        let work = pin!(async {
-            match self.kind.direction {
-                Direction::Read => self.read(part).await,
-                // Much larger than the future of a read.
-                Direction::Write => pin_with(|| self.write(part)).await,
-            }
-        });
-        // The mount ends.
-        let limited = files.operation(work).ok_or(Errno::NOTCONN)?;
-        let request = trace::Request::new(files.env(), self.name());
-        trace::watch(files.env(), request, pin!(limited)).await
     }
 
     async fn read(&self, part: Range<u64>) -> Result<Done, Failure> {

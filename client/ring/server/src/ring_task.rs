@@ -25,7 +25,11 @@ use tokio::{sync::mpsc, task::yield_now};
 
 use crate::{
     batching::Batching,
-    io::{Io, Kind, Results, SingleIo, batch::Batch},
+    io::{
+        Io, Kind, Results, SingleIo,
+        batch::Batch,
+        writes::{Owed, Writes},
+    },
     memory::Memory,
     open_file::OpenFile,
     process::Process,
@@ -338,14 +342,14 @@ impl RingTask {
         is_late
     }
 
-    /// Starts I/Os. The small reads among them become one batch.
+    /// Starts I/Os. The small ones among them form batches.
     fn start(
         &self,
         taken: Vec<(Request, HandoverRecord)>,
         mut share: Option<Share>,
         running: &mut Ios,
     ) {
-        let (mut reads, most) = (Vec::new(), taken.len());
+        let (mut reads, mut writes, most) = (Vec::new(), Vec::new(), taken.len());
         let (mut files, mut memories) = (self.tables.files.reader(), self.tables.memories.reader());
         for (request, kept) in taken {
             let (file, memory) = (files(request.file), memories(request.memory));
@@ -357,31 +361,27 @@ impl RingTask {
                 }
                 checked => checked,
             };
-            let (shared, kind, results) =
-                (self.shared.clone(), self.kind.clone(), self.results.clone());
             let share = share.as_mut().map(|share| share.split(1));
-            let write = io
-                .as_ref()
-                .ok()
-                .filter(|_| kind.direction == Direction::Write);
-            let locks = write.map(|io| shared.files.keep_locks(io.file.open.inode));
+            let io = match io {
+                Ok(io) if io.is_small_write(&self.kind) => {
+                    self.add_write(&mut writes, io, (request.id, kept, share));
+                    continue;
+                }
+                checked => checked.map(|io| self.single(io, true)),
+            };
+            let results = self.results.clone();
             running.push(pin_with(|| async move {
                 let result = match io {
-                    Ok(io) => {
-                        SingleIo {
-                            shared,
-                            kind,
-                            io,
-                            _locks: locks,
-                        }
-                        .perform()
-                        .await
-                    }
+                    Ok(io) => io.perform().await,
                     Err(errno) => Err(errno),
                 };
                 drop(share);
                 results.add(request.id, result, kept);
             }));
+        }
+        for writes in writes {
+            let results = self.results.clone();
+            running.push(pin_with(|| async move { writes.perform(&results).await }));
         }
         if !reads.is_empty() {
             let (shared, kind, results) =
@@ -393,6 +393,26 @@ impl RingTask {
                 share,
             };
             running.push(pin_with(|| async move { batch.perform(&results).await }));
+        }
+    }
+
+    /// `is_first`: no other I/O of its batch keeps the locks of the file.
+    fn single(&self, io: Io, is_first: bool) -> SingleIo {
+        let keeps = is_first && self.kind.direction == Direction::Write;
+        SingleIo {
+            _locks: keeps.then(|| self.shared.files.keep_locks(io.file.open.inode)),
+            shared: self.shared.clone(),
+            kind: self.kind.clone(),
+            io,
+        }
+    }
+
+    /// Adds a small write to the batch of its file and route.
+    fn add_write(&self, batches: &mut Vec<Writes>, io: Io, owed: Owed) {
+        let route = io.route(&self.shared, &self.kind, 0);
+        match batches.iter_mut().find(|it| it.takes(&io, route)) {
+            Some(batch) => batch.add(self.single(io, false), owed),
+            None => (batches.push_mut(Writes::new(route))).add(self.single(io, true), owed),
         }
     }
 
