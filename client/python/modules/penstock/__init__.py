@@ -1,4 +1,4 @@
-"""Reads and writes the files of a Penstock cluster, without a mount.
+"""Reads and writes the files of a Penstock cluster, directly or through a mount of this host.
 
 `Client` is the interface for programs. `penstock.filesystem` makes `penstock://` known to fsspec, and `penstock.kv`
 stores values under keys. Errors are `OSError` and the classes below it.

@@ -17,16 +17,17 @@ from collections.abc import Sequence
 from typing import Any, Literal
 
 from penstock import _core, _process
+from penstock._mount import values
+from penstock._mount.files import Files
 from penstock.client import Client
 
 Operation = Literal["get", "set", "exists", "delete"]
+Batches = _core.Batches | values.Batches
 
 # A store logs one warning in this many seconds at most, because a cluster that is down fails every batch.
 WARNING_INTERVAL = 10.0
 # A waiting thread lets Python handle signals this often. A signal does not always interrupt the wait for a lock.
 SIGNAL_INTERVAL = 0.1
-# The message of a batch contains this if its first failure is a key without a value.
-NOT_FOUND = "(NotFound, "
 
 log = logging.getLogger("penstock.kv")
 
@@ -73,7 +74,7 @@ class Batch:
                 self._running.release()
         return self._result
 
-    def _submit(self, core: _core.Batches) -> int:
+    def _submit(self, core: Batches) -> int:
         match self._operation:
             case "get":
                 return core.submit_batch_get(self._keys, self._buffers)
@@ -99,13 +100,13 @@ class Dispatcher:
         self.name = os.fsdecode(directory)
         self._client = client
         # Each has its own queue, so that lookups and reads do not wait behind a backlog of writes.
-        self._reads = _core.Batches(client._core, directory, overwrite)
-        self._writes = _core.Batches(client._core, directory, overwrite)
+        self._reads = open_batches(client, directory, overwrite)
+        self._writes = open_batches(client, directory, overwrite)
         self._process = os.getpid()
         self._waiting: queue.SimpleQueue[Batch] = queue.SimpleQueue()
         self._is_closed = False
         # Only the thread uses these two.
-        self._under_way: dict[tuple[_core.Batches, int], Batch] = {}
+        self._under_way: dict[tuple[Batches, int], Batch] = {}
         self._next_warning = 0.0
         # Held until the thread has closed the client.
         self._running = threading.Lock()
@@ -188,7 +189,7 @@ class Dispatcher:
 
     def _log(self, batch: Batch, results: list[bool], error: str) -> None:
         level = logging.DEBUG
-        is_miss = batch._operation == "get" and NOT_FOUND in error
+        is_miss = batch._operation == "get" and values.NOT_FOUND in error
         if not is_miss and time.monotonic() >= self._next_warning:
             level, self._next_warning = logging.WARNING, time.monotonic() + WARNING_INTERVAL
         message = "%s in %s gives False for %d of %d keys; the first error is: %s"
@@ -206,6 +207,12 @@ class Dispatcher:
             self._client.close()
         finally:
             self._running.release()
+
+
+def open_batches(client: Client, directory: bytes, overwrite: bool) -> Batches:
+    if isinstance(client._core, Files):
+        return values.Batches(client._core, directory, overwrite)
+    return _core.Batches(client._core, directory, overwrite)
 
 
 def check_process(process: int) -> None:

@@ -59,7 +59,12 @@ def _absolute(path: "StrOrBytesPath") -> bytes:
 class Filesets:
     """A part of `Client`. The methods do what `penstock snapshot`, `clone` and `trash` do."""
 
-    _filesets: _core.Filesets
+    def _connection(self) -> _core.Cluster:
+        raise NotImplementedError
+
+    @property
+    def _filesets(self) -> _core.Filesets:
+        return _core.Filesets(self._connection())
 
     def create_snapshot(self, directory: "StrOrBytesPath", name: str) -> Snapshot:
         """Keeps a directory that you own as it is now, with all that programs have synced or closed."""

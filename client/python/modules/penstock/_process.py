@@ -21,6 +21,8 @@ class Writer(Protocol):
 # Files that are open for writing, and stores, by `id`. If a program ends without closing them, their data is written
 # then.
 writers: "weakref.WeakValueDictionary[int, Writer]" = weakref.WeakValueDictionary()
+# What `close_writers_at_exit` has registered, and in which process.
+_finalizer: "tuple[int, util.Finalize[None]] | None" = None
 
 
 def began() -> None:
@@ -30,14 +32,26 @@ def began() -> None:
     util.Finalize(None, end, exitpriority=-100)
 
 
+def close_writers_at_exit() -> None:
+    """A process that writes only through a mount starts no threads in the compiled module, so `began` is not called."""
+    global _finalizer
+    # The child of a fork has a copy that never runs.
+    if _finalizer is None or _finalizer[0] != os.getpid() or not _finalizer[1].still_active():
+        _finalizer = os.getpid(), util.Finalize(None, _close_writers, exitpriority=-100)
+
+
 def end() -> None:
     """Writes the data of open files, and ends all connections of this process."""
+    _close_writers()
+    _core.end_connections()
+
+
+def _close_writers() -> None:
     for file in list(writers.values()):
         try:
             file.close()
         except (OSError, ValueError) as error:
             print(f"penstock: data of {file.name!r} is lost: {error}", file=sys.stderr)
-    _core.end_connections()
 
 
 # The child has copies of the files of its parent, which writes them itself.

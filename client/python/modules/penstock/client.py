@@ -11,11 +11,14 @@ from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from penstock import _cluster, _core, _filesets, _process, _stat
+from penstock._mount import content
+from penstock._mount.files import Files
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, StrOrBytesPath, WriteableBuffer
 
 Result = TypeVar("Result")
+Handle = _core.File | content.File
 
 # The memory that a buffered file reads and writes at once. Larger calls do not use it.
 READ_BUFFER = 1 << 20
@@ -69,6 +72,9 @@ class Client(_filesets.Filesets):
     connects by itself, and it can be pickled. **The pickle contains the secret key.**
 
     If servers of the cluster are dead or restarting, operations wait for them, and fail after about 60 seconds.
+
+    A client that uses a mount has no key, and waits as long as the mount does. It cannot manage snapshots, clones, the
+    trash, caches and data sets.
     """
 
     def __init__(
@@ -78,25 +84,42 @@ class Client(_filesets.Filesets):
         managers: Sequence[str] | None = None,
         key: str = "",
     ) -> None:
-        """Selects a cluster, by its cluster file or by the addresses (`host:port`) of its managers.
+        """Selects a cluster, by its cluster file, by its mount point, or by the addresses (`host:port`) of its managers.
 
         A protected cluster needs the secret key of a client, which the file has, and addresses with keys (`host:port#KEY`).
 
-        Without arguments, uses the file that `PENSTOCK_CLUSTER` names, or `penstock-data/cluster.toml`.
+        Without arguments, uses the file that `PENSTOCK_CLUSTER` names, the mount that `PENSTOCK_MOUNT` names,
+        `penstock-data/cluster.toml`, or the only mount of this host, in this order.
         """
         if managers is None:
             if key:
                 raise TypeError("a cluster file has a key of its own; give `key` only with `managers`")
-            managers, key = _cluster.load(cluster)
+            self._use(_cluster.select(cluster))
         elif cluster is not None:
             raise TypeError("give either a cluster file or managers")
-        self._managers = list(managers)
-        self._key = key
-        self._core = _core.Cluster(self._managers, key, f"Python on {socket.gethostname()}")
-        self._filesets = _core.Filesets(self._core)
+        else:
+            self._use(_cluster.Connection(tuple(managers), key))
+
+    def _use(self, route: _cluster.Route) -> None:
+        self._route = route
+        self._core: _core.Cluster | Files
+        if isinstance(route, _cluster.Connection):
+            self._core = _core.Cluster(route.managers, route.key, f"Python on {socket.gethostname()}")
+        else:
+            self._core = Files(route)
+
+    def _connection(self) -> "_core.Cluster":
+        """For the operations that have no system call."""
+        if isinstance(self._core, Files):
+            raise OSError(
+                errno.ENOTSUP,
+                "the wheel cannot manage snapshots, clones, the trash, caches and data sets through a mount; "
+                "use the program `penstock`, or give a cluster file as `cluster` or in PENSTOCK_CLUSTER",
+            )
+        return self._core
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _connect, (self._managers, self._key)
+        return connect, (self._route,)
 
     def __enter__(self) -> "Client":
         return self
@@ -163,10 +186,11 @@ class Client(_filesets.Filesets):
         for name, limit in ("max_bytes", max_bytes), ("max_age", max_age):
             if limit is not None and limit <= 0:
                 raise ValueError(f"{name} must be positive or None, not {limit}")
+        connection = self._connection()
         self.makedirs(path, exist_ok=True)
         seconds = None if max_age is None else math.ceil(max_age)
         try:
-            self._core.set_cache(os.fsencode(path), max_bytes, seconds, include_existing)
+            connection.set_cache(os.fsencode(path), max_bytes, seconds, include_existing)
         except OSError as error:
             if error.errno == errno.ENOTEMPTY:
                 error.strerror = (
@@ -180,7 +204,7 @@ class Client(_filesets.Filesets):
 
         Warns if there is no room for all of them. Programs can read the rest anyway, from the bucket.
         """
-        loaded = Loaded(*self._core.load(os.fsdecode(path)))
+        loaded = Loaded(*self._connection().load(os.fsdecode(path)))
         if missing := loaded.no_space_bytes + loaded.changed_bytes:
             warnings.warn(f"{missing} bytes of {os.fsdecode(path)} were not loaded: {loaded}", stacklevel=2)
         return loaded
@@ -190,14 +214,14 @@ class Client(_filesets.Filesets):
 
         This needs the key of an admin, unless the data set was added with `--upload`.
         """
-        return Refreshed(*self._core.refresh(os.fsdecode(path)))
+        return Refreshed(*self._connection().refresh(os.fsdecode(path)))
 
     def wait_for_upload(self, path: "StrOrBytesPath") -> int:
         """Waits until all files at a path are in the bucket, and returns their number.
 
         Raises `OSError` if one cannot be uploaded. Warns of symbolic links and special files, which are not uploaded.
         """
-        files, left_out = self._core.wait_for_upload(os.fsdecode(path))
+        files, left_out = self._connection().wait_for_upload(os.fsdecode(path))
         if left_out:
             warnings.warn(f"symbolic links and special files are not uploaded: {left_out}", stacklevel=2)
         return files
@@ -210,7 +234,7 @@ class Client(_filesets.Filesets):
         """Removes a directory with everything in it, as `shutil.rmtree` does. Symlinks are not followed.
 
         A tree of up to 4,096 names and 256 directories disappears at once, or stays complete if you may not remove all of
-        it. A larger one is removed in parts.
+        it. A larger one is removed in parts, and so is each tree in a mount.
         """
         self._core.remove_tree(os.fsencode(path))
 
@@ -263,7 +287,7 @@ class Client(_filesets.Filesets):
 
         A range is a path or an open file, a start and an end. They have the same meaning as in `data[start:end]`.
         """
-        wanted = [(_source(source), start, end) for source, start, end in ranges]
+        wanted = [(_source(source, self._core), start, end) for source, start, end in ranges]
         return [_or_raise(result) for result in self._core.read_ranges(wanted)]
 
     def read_ranges_into(
@@ -274,21 +298,21 @@ class Client(_filesets.Filesets):
         A range is a path or an open file, an offset, and a buffer, for example of NumPy or PyTorch. The range is as
         long as the buffer. Returns how many bytes were read for each range, which is less only at the end of a file.
         """
-        wanted = [(_source(source), offset, buffer) for source, offset, buffer in ranges]
+        wanted = [(_source(source, self._core), offset, buffer) for source, offset, buffer in ranges]
         return [_or_raise(result) for result in self._core.read_ranges_into(wanted)]
 
 
 class RawFile(io.RawIOBase):
     """An open file without a buffer."""
 
-    def __init__(self, file: _core.File, name: "StrOrBytesPath", mode: str) -> None:
+    def __init__(self, file: Handle, name: "StrOrBytesPath", mode: str) -> None:
         self._file = file
         self.name = name
         self.mode = mode
         self._position = file.opened_length if "a" in mode else 0
 
     @property
-    def handle(self) -> _core.File:
+    def handle(self) -> Handle:
         """The file for `Client.read_ranges`."""
         return self._file
 
@@ -356,7 +380,15 @@ class RawFile(io.RawIOBase):
                 super().close()
 
 
+def connect(route: _cluster.Route) -> Client:
+    """A client that reaches its cluster in a way that was selected before."""
+    client = Client.__new__(Client)
+    client._use(route)
+    return client
+
+
 def _connect(managers: list[str], key: str) -> Client:
+    """The pickles of release 0.3.0 name this function."""
     return Client(managers=managers, key=key)
 
 
@@ -379,11 +411,12 @@ def _buffered(raw: RawFile, size: int) -> io.BufferedReader | io.BufferedWriter 
     return io.BufferedReader(raw, READ_BUFFER if default else size)
 
 
-def _source(source: "StrOrBytesPath | IO[bytes]") -> bytes | _core.File:
+def _source(source: "StrOrBytesPath | IO[bytes]", core: _core.Cluster | Files) -> Any:
+    """A path, or a handle of the kind that `core` opens."""
     if isinstance(source, (str, bytes, os.PathLike)):
         return os.fsencode(source)
     raw = source if isinstance(source, RawFile) else getattr(source, "raw", None)
-    if not isinstance(raw, RawFile):
+    if not isinstance(raw, RawFile) or isinstance(raw.handle, content.File) != isinstance(core, Files):
         raise TypeError(f"{source!r} is neither a path nor a file of this client")
     return raw.handle
 

@@ -1,7 +1,7 @@
 """The fsspec file system `penstock://`.
 
-`fsspec.open("penstock://data/table.parquet", cluster="cluster.toml")` opens the file `/data/table.parquet`. Without the
-option `cluster`, the cluster is selected as in `penstock.Client`.
+`fsspec.open("penstock://data/table.parquet", cluster="cluster.toml")` opens the file `/data/table.parquet`. The option
+`cluster` can also be a mount point. Without it, the cluster is selected as in `penstock.Client`.
 """
 
 import errno

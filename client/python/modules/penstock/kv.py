@@ -10,8 +10,9 @@ import weakref
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from penstock import _core, _process
-from penstock._batches import Batch, Dispatcher
+from penstock import _process
+from penstock._batches import Batch, Dispatcher, open_batches
+from penstock._mount.values import Completion
 from penstock.client import Client
 
 if TYPE_CHECKING:
@@ -28,9 +29,6 @@ HASHED = "#sha256:"
 PREFIX_ROUND_MIN = 16
 PREFIX_ROUND_MAX = 1024
 
-# The number of a batch, whether all of it succeeded, an error message, and a result for each key.
-Completion = tuple[int, bool, str, list[bool]]
-
 
 class Store:
     """Stores each value as a file in a directory. All stores that use the same directory share the values.
@@ -40,7 +38,7 @@ class Store:
     Each operation returns a list with one `bool` for each key. A failure of the cluster gives `False`, like a value that
     is missing, and no exception. The logger `penstock.kv` has the reason: a warning every ten seconds at most, and
     the rest, with reads of missing values, at the level `DEBUG`. If servers are dead, an operation takes about a minute
-    for each 256 keys.
+    for each 256 keys, or as long as the mount waits if the store uses one.
 
     Threads can share a store. It belongs to the process that has made it, and raises `OSError` in the child of a fork.
 
@@ -149,7 +147,7 @@ class BatchClient:
     ) -> None:
         """The arguments are those of `Store`."""
         self._client = Client(cluster, managers=managers, key=key)
-        self._core = _core.Batches(self._client._core, os.fsencode(directory), overwrite)
+        self._core = open_batches(self._client, os.fsencode(directory), overwrite)
         self.name = directory
         _process.writers[id(self)] = self
 

@@ -4,8 +4,8 @@
     dcp.load(state, storage_reader=CheckpointReader("penstock://runs/latest"))
     weights = load_file("penstock://models/model.safetensors")
 
-A path is in a cluster if it starts with `penstock://`, or if `cluster` names a cluster file. No mount is needed then.
-Every other path is a path of this host, usually in a mount.
+A path is in a cluster if it starts with `penstock://`, or if `cluster` is given. The cluster is then selected as in
+`penstock.Client`. Every other path is a path of this host, usually in a mount.
 
 `Announcing` wraps a `Dataset`, so that the files of a batch are fetched at the same time.
 """

@@ -3,7 +3,6 @@
 Both classes have the methods that DCP calls, and the same further ones for the writer and the reader.
 """
 
-import ctypes
 import functools
 import io
 import os
@@ -17,7 +16,8 @@ from typing import IO, TypeVar, cast
 from torch.distributed.checkpoint.filesystem import FileSystem
 
 from penstock import _cluster
-from penstock.client import WRITE_BUFFER, Client, RawFile
+from penstock._mount import system
+from penstock.client import WRITE_BUFFER, Client, RawFile, connect
 
 StrPath = str | os.PathLike[str]
 Key = TypeVar("Key")
@@ -29,10 +29,6 @@ SCHEME = "penstock://"
 
 # How many ranges are read through a mount at the same time.
 READ_THREADS = 4
-
-# Arguments of renameat2(2).
-AT_FDCWD = -100
-RENAME_EXCHANGE = 2
 
 
 class HostFiles(FileSystem):  # type: ignore[misc]
@@ -60,20 +56,13 @@ class HostFiles(FileSystem):  # type: ignore[misc]
         return os.stat(path, follow_symlinks=follow_symlinks)
 
     def exchange(self, one: Path, other: Path) -> None:
-        libc = ctypes.CDLL(None, use_errno=True)
-        if libc.renameat2(AT_FDCWD, bytes(one), AT_FDCWD, bytes(other), RENAME_EXCHANGE) != 0:
-            code = ctypes.get_errno()
-            raise OSError(code, f"cannot exchange two directories: {os.strerror(code)}", str(one), None, str(other))
+        system.exchange(bytes(one), bytes(other))
 
     def remove_tree(self, path: Path) -> None:
         shutil.rmtree(path)
 
     def sync_directory(self, path: Path) -> None:
-        directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        system.sync_directory(bytes(path))
 
     def refresh(self) -> None:
         """A mount always shows what other hosts have changed (protocol F2)."""
@@ -87,15 +76,14 @@ class ClusterFiles(FileSystem):  # type: ignore[misc]
     """Files of a cluster."""
 
     def __init__(self, cluster: StrPath | None) -> None:
-        managers, key = _cluster.load(cluster)
-        self.client = _shared_client(tuple(managers), key)
+        self.client = _shared_client(_cluster.select(cluster))
         self.refresh()
 
-    def __getstate__(self) -> tuple[tuple[str, ...], str]:
-        return tuple(self.client._managers), self.client._key
+    def __getstate__(self) -> _cluster.Route:
+        return self.client._route
 
-    def __setstate__(self, state: tuple[tuple[str, ...], str]) -> None:
-        self.client = _shared_client(*state)
+    def __setstate__(self, state: _cluster.Route) -> None:
+        self.client = _shared_client(state)
         self.refresh()
 
     def init_path(self, path: StrPath) -> Path:
@@ -155,9 +143,9 @@ Files = HostFiles | ClusterFiles
 
 
 @functools.cache
-def _shared_client(managers: tuple[str, ...], key: str) -> Client:
+def _shared_client(route: _cluster.Route) -> Client:
     """One client for all checkpoints, because a new one spends more time on its first buffers than on their data."""
-    return Client(managers=managers, key=key)
+    return connect(route)
 
 
 def version(files: Files, path: Path) -> tuple[int, int] | None:
