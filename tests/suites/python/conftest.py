@@ -72,6 +72,19 @@ def mount():
     return pathlib.Path(os.environ["PENSTOCK_DATA"], "mnt")
 
 
+@pytest.fixture(params=["key", "mount"])
+def route(request, cluster, mount):
+    """Both values of the argument `cluster`: the cluster file, and the mount point."""
+    return cluster if request.param == "key" else str(mount)
+
+
+@pytest.fixture
+def routed(route):
+    """A client with a key, and one that uses the mount."""
+    with penstock.Client(route) as client:
+        yield client
+
+
 @pytest.fixture
 def mounted(mount, directory):
     """The same directory in the mount."""

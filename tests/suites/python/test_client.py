@@ -21,14 +21,14 @@ import penstock.kv
 import pytest
 
 
-def test_a_file_is_the_same_through_client_and_mount(client, directory, mounted):
+def test_a_file_is_the_same_through_client_and_mount(routed, directory, mounted):
     content = random.Random(1).randbytes(20_000_001)
-    with client.open(f"{directory}/a", "wb") as file:
+    with routed.open(f"{directory}/a", "wb") as file:
         for start in range(0, len(content), 777_777):
             file.write(content[start : start + 777_777])
     assert (mounted / "a").read_bytes() == content
     (mounted / "b").write_bytes(content[::-1])
-    with client.open(f"{directory}/b", "rb") as file:
+    with routed.open(f"{directory}/b", "rb") as file:
         assert file.read(5) == content[:-6:-1]
         assert file.seek(-5, os.SEEK_END) == len(content) - 5
         assert file.read() == content[4::-1]
@@ -36,102 +36,102 @@ def test_a_file_is_the_same_through_client_and_mount(client, directory, mounted)
         assert file.read() == content[::-1]
 
 
-def test_attributes_are_those_of_the_mount(client, directory, mounted):
-    with client.open(f"{directory}/file", "w") as file:
+def test_attributes_are_those_of_the_mount(routed, directory, mounted):
+    with routed.open(f"{directory}/file", "w") as file:
         file.write("text\n")
     os.symlink("file", mounted / "link")
     os.mkfifo(mounted / "fifo")
     fields = [name for name in dir(os.stat_result) if name.startswith("st_") and name != "st_dev"]
-    for entry in client.scandir(directory):
+    for entry in routed.scandir(directory):
         expected = os.lstat(mounted / entry.name)
-        for found in (entry.stat, client.stat(f"{directory}/{entry.name}", follow_symlinks=False)):
+        for found in (entry.stat, routed.stat(f"{directory}/{entry.name}", follow_symlinks=False)):
             for field in fields:
                 assert getattr(found, field) == getattr(expected, field), (entry.name, field)
-    assert client.stat(f"{directory}/link").st_size == 5
-    assert stat.S_ISDIR(client.stat("/").st_mode)
+    assert routed.stat(f"{directory}/link").st_size == 5
+    assert stat.S_ISDIR(routed.stat("/").st_mode)
 
 
-def test_modes_are_those_of_python(client, directory):
+def test_modes_are_those_of_python(routed, directory):
     path = f"{directory}/modes"
     with pytest.raises(FileNotFoundError) as missing:
-        client.open(path)
+        routed.open(path)
     assert missing.value.filename == path and missing.value.errno == errno.ENOENT
-    with client.open(path, "x") as file:
+    with routed.open(path, "x") as file:
         file.write("one\ntwo\n")
     with pytest.raises(FileExistsError):
-        client.open(path, "x")
-    with client.open(path, "a") as file:
+        routed.open(path, "x")
+    with routed.open(path, "a") as file:
         assert file.tell() == 8
         file.write("three\n")
-    with client.open(path) as file:
+    with routed.open(path) as file:
         assert list(file) == ["one\n", "two\n", "three\n"]
         with pytest.raises(io.UnsupportedOperation):
             file.write("x")
-    with client.open(path, "r+b") as file:
+    with routed.open(path, "r+b") as file:
         file.seek(4)
         file.write(b"TWO")
         file.seek(0)
         assert file.read(8) == b"one\nTWO\n"
         assert file.truncate(7) == 7
-    with client.open(path, "rb", buffering=0) as file:
+    with routed.open(path, "rb", buffering=0) as file:
         assert file.read() == b"one\nTWO"
-    with client.open(path, "wb") as file, pytest.raises(io.UnsupportedOperation):
+    with routed.open(path, "wb") as file, pytest.raises(io.UnsupportedOperation):
         file.read()
-    assert client.stat(path).st_size == 0
+    assert routed.stat(path).st_size == 0
     for mode in ("", "rw", "rbt", "b", "rr", "q"):
         with pytest.raises(ValueError):
-            client.open(path, mode)
+            routed.open(path, mode)
 
 
-def test_names_are_made_and_removed(client, directory):
-    client.makedirs(f"{directory}/a/b/c")
-    client.makedirs(f"{directory}/a/b/c", exist_ok=True)
+def test_names_are_made_and_removed(routed, directory):
+    routed.makedirs(f"{directory}/a/b/c")
+    routed.makedirs(f"{directory}/a/b/c", exist_ok=True)
     with pytest.raises(FileExistsError):
-        client.makedirs(f"{directory}/a/b/c")
-    client.open(f"{directory}/a/\N{SNOWMAN}", "w").close()
-    assert sorted(client.listdir(f"{directory}/a")) == ["b", "\N{SNOWMAN}"]
-    client.rename(f"{directory}/a/\N{SNOWMAN}", f"{directory}/snow")
-    assert client.exists(f"{directory}/snow") and not client.exists(f"{directory}/snow/man")
+        routed.makedirs(f"{directory}/a/b/c")
+    routed.open(f"{directory}/a/\N{SNOWMAN}", "w").close()
+    assert sorted(routed.listdir(f"{directory}/a")) == ["b", "\N{SNOWMAN}"]
+    routed.rename(f"{directory}/a/\N{SNOWMAN}", f"{directory}/snow")
+    assert routed.exists(f"{directory}/snow") and not routed.exists(f"{directory}/snow/man")
     with pytest.raises(OSError) as full:
-        client.rmdir(f"{directory}/a/b")
+        routed.rmdir(f"{directory}/a/b")
     assert full.value.errno == errno.ENOTEMPTY
     with pytest.raises(IsADirectoryError):
-        client.remove(f"{directory}/a/b/c")
+        routed.remove(f"{directory}/a/b/c")
     with pytest.raises(NotADirectoryError):
-        client.rmdir(f"{directory}/snow")
-    client.rmdir(f"{directory}/a/b/c")
-    client.remove(f"{directory}/snow")
-    assert client.listdir(f"{directory}/a/b") == []
+        routed.rmdir(f"{directory}/snow")
+    routed.rmdir(f"{directory}/a/b/c")
+    routed.remove(f"{directory}/snow")
+    assert routed.listdir(f"{directory}/a/b") == []
 
 
-def test_the_umask_can_change(client, directory):
+def test_the_umask_can_change(routed, directory):
     previous = os.umask(0o077)
     try:
-        client.open(f"{directory}/file", "wb").close()
-        client.mkdir(f"{directory}/directory")
+        routed.open(f"{directory}/file", "wb").close()
+        routed.mkdir(f"{directory}/directory")
     finally:
         os.umask(previous)
-    modes = [stat.S_IMODE(client.stat(f"{directory}/{name}").st_mode) for name in ("file", "directory")]
+    modes = [stat.S_IMODE(routed.stat(f"{directory}/{name}").st_mode) for name in ("file", "directory")]
     assert modes == [0o600, 0o700]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
-def test_the_user_can_change(client, directory):
-    client.mkdir(f"{directory}/private", 0o700)
-    client.mkdir(f"{directory}/private/below")
-    assert client.listdir(f"{directory}/private/below") == []
+def test_the_user_can_change(routed, directory):
+    routed.mkdir(f"{directory}/private", 0o700)
+    routed.mkdir(f"{directory}/private/below")
+    assert routed.listdir(f"{directory}/private/below") == []
     os.seteuid(1000)
     try:
         with pytest.raises(PermissionError):
-            client.mkdir(f"{directory}/private/refused")
+            routed.mkdir(f"{directory}/private/refused")
         with pytest.raises(PermissionError):
-            client.listdir(f"{directory}/private/below")
+            routed.listdir(f"{directory}/private/below")
     finally:
         os.seteuid(0)
-    client.mkdir(f"{directory}/private/allowed")
+    routed.mkdir(f"{directory}/private/allowed")
 
 
-def test_symlinks_are_followed_inside_of_the_file_system(client, directory, mounted):
+def test_symlinks_are_followed_inside_of_the_file_system(routed, directory, mounted):
     (mounted / "deep/er").mkdir(parents=True)
     (mounted / "deep/file").write_bytes(b"found")
     os.symlink("../deep/./er/../file", mounted / "deep/one")
@@ -139,54 +139,54 @@ def test_symlinks_are_followed_inside_of_the_file_system(client, directory, moun
     os.symlink("loop", mounted / "loop")
     os.symlink(mounted / "two", mounted / "absolute")
     os.symlink("new", mounted / "dangling")
-    with client.open(f"{directory}/deep/../two", "rb") as file:
+    with routed.open(f"{directory}/deep/../two", "rb") as file:
         assert file.read() == b"found"
-    with client.open(f"{directory}/dangling", "wb") as file:
+    with routed.open(f"{directory}/dangling", "wb") as file:
         file.write(b"made")
     assert (mounted / "new").read_bytes() == b"made"
     for name, number in [("loop", errno.ELOOP), ("absolute", errno.ENOTSUP)]:
         with pytest.raises(OSError) as failed:
-            client.stat(f"{directory}/{name}")
+            routed.stat(f"{directory}/{name}")
         assert failed.value.errno == number
 
 
-def test_ranges_are_slices(client, directory):
+def test_ranges_are_slices(routed, directory):
     numbers = random.Random(2)
     contents = {f"{directory}/{name}": numbers.randbytes(name * 1_500_000) for name in range(5)}
     for path, content in contents.items():
-        with client.open(path, "wb") as file:
+        with routed.open(path, "wb") as file:
             file.write(content)
     places = [None, 0, 1, -1, 1_499_999, 3_000_000, -1_500_000, 10**9, -(10**9)]
     wanted = [(path, numbers.choice(places), numbers.choice(places)) for path in contents for _ in range(40)]
-    read = client.read_ranges(wanted)
+    read = routed.read_ranges(wanted)
     for (path, start, end), found in zip(wanted, read, strict=True):
         assert found == contents[path][start:end], (path, start, end)
-    with client.open(f"{directory}/4", "rb") as file:
-        assert client.read_ranges([(file, 5, 7), (file, -2, None)]) == [
+    with routed.open(f"{directory}/4", "rb") as file:
+        assert routed.read_ranges([(file, 5, 7), (file, -2, None)]) == [
             contents[file.name][5:7],
             contents[file.name][-2:],
         ]
     with pytest.raises(FileNotFoundError):
-        client.read_ranges([(f"{directory}/4", 0, 1), (f"{directory}/missing", 0, 1)])
+        routed.read_ranges([(f"{directory}/4", 0, 1), (f"{directory}/missing", 0, 1)])
 
 
-def test_ranges_are_read_into_arrays(client, directory):
+def test_ranges_are_read_into_arrays(routed, directory):
     content = numpy.arange(1_000_000, dtype=numpy.float32)
     path = f"{directory}/numbers"
-    with client.open(path, "wb") as file:
+    with routed.open(path, "wb") as file:
         file.write(content)
     arrays = numpy.zeros((100, 50), dtype=numpy.float32)
     ranges = [(path, 40_000 * index, array) for index, array in enumerate(arrays)]
-    assert client.read_ranges_into(ranges) == [200] * 100
+    assert routed.read_ranges_into(ranges) == [200] * 100
     assert (arrays == content.reshape(100, -1)[:, :50]).all()
     end = bytearray(100)
-    assert client.read_ranges_into([(path, 4_000_000 - 8, end)]) == [8]
+    assert routed.read_ranges_into([(path, 4_000_000 - 8, end)]) == [8]
     assert end[:8] == content[-2:].tobytes()
     with pytest.raises(ValueError, match="overlap"):
-        client.read_ranges_into([(path, 0, arrays[0]), (path, 0, arrays.reshape(-1)[49:60])])
+        routed.read_ranges_into([(path, 0, arrays[0]), (path, 0, arrays.reshape(-1)[49:60])])
     for unusable in (bytes(5), arrays[:, 0]):
         with pytest.raises(BufferError):
-            client.read_ranges_into([(path, 0, unusable)])
+            routed.read_ranges_into([(path, 0, unusable)])
 
 
 def test_zc4_a_large_read_into_an_array_has_no_flipped_bit(client, directory):
@@ -207,8 +207,8 @@ def test_zc4_a_large_read_into_an_array_has_no_flipped_bit(client, directory):
         assert client.read_ranges_into([(path, 0, into)]) == [len(content)] and into == content
 
 
-def test_an_open_file_grows_with_what_others_append(client, directory, mounted):
-    with open(mounted / "log", "wb", buffering=0) as log, client.open(f"{directory}/log", "rb") as file:
+def test_an_open_file_grows_with_what_others_append(routed, directory, mounted):
+    with open(mounted / "log", "wb", buffering=0) as log, routed.open(f"{directory}/log", "rb") as file:
         for line in (b"one\n", b"two\n"):
             log.write(line)
             os.fsync(log.fileno())
@@ -250,20 +250,20 @@ def test_a_client_can_be_selected_pickled_and_closed(cluster, directory, monkeyp
     with pytest.raises(TypeError, match="key of its own"):
         penstock.Client(key="00" * 32)
     monkeypatch.delenv("PENSTOCK_CLUSTER")
-    monkeypatch.delenv("PENSTOCK_DATA")
-    monkeypatch.chdir(tmp_path)
+    # With this variable, no mount of the machine is used instead.
+    monkeypatch.setenv("PENSTOCK_DATA", str(tmp_path))
     with pytest.raises(ValueError, match="no cluster"):
         penstock.Client()
 
 
-def test_a_program_that_does_not_close_its_files_loses_nothing(client, cluster, directory):
+def test_a_program_that_does_not_close_its_files_loses_nothing(client, route, directory):
     program = """
 import sys, penstock
 client = penstock.Client(sys.argv[1])
 text, data = client.open(sys.argv[2] + "/text", "w"), client.open(sys.argv[2] + "/data", "wb")
 text.write("kept"), data.write(b"kept too")
 """
-    subprocess.run([sys.executable, "-c", program, cluster, directory], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", program, route, directory], check=True, timeout=60)
     assert client.read_ranges([(f"{directory}/{name}", None, None) for name in ("text", "data")]) == [
         b"kept",
         b"kept too",

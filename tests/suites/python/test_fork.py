@@ -43,14 +43,14 @@ def path(client, directory):
     return f"{directory}/content"
 
 
-def test_client_and_open_files_work_in_a_child(client, path):
-    with client.open(path, "rb") as file, client.open(f"{path}.new", "wb") as written:
+def test_client_and_open_files_work_in_a_child(routed, path):
+    with routed.open(path, "rb") as file, routed.open(f"{path}.new", "wb") as written:
         written.write(b"of the parent")
 
         def work():
-            assert client.read_ranges([(path, 5, 50), (file, 5, 50)]) == [CONTENT[5:50]] * 2
+            assert routed.read_ranges([(path, 5, 50), (file, 5, 50)]) == [CONTENT[5:50]] * 2
             assert file.read() == CONTENT
-            with client.open(f"{path}.child", "wb") as new:
+            with routed.open(f"{path}.child", "wb") as new:
                 new.write(b"of the child")
             try:
                 written.write(b"x")
@@ -60,7 +60,7 @@ def test_client_and_open_files_work_in_a_child(client, path):
 
         assert wait(child(work)) == 0
         assert file.read() == CONTENT
-    assert client.read_ranges([(f"{path}{end}", None, None) for end in (".new", ".child")]) == [
+    assert routed.read_ranges([(f"{path}{end}", None, None) for end in (".new", ".child")]) == [
         b"of the parent",
         b"of the child",
     ]
@@ -100,10 +100,10 @@ def read(arguments):
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_workers_of_multiprocessing(client, path, method):
+def test_workers_of_multiprocessing(routed, path, method):
     starts = range(0, 100_000, 1000)
     with multiprocessing.get_context(method).Pool(4) as pool:
-        found = pool.map(read, [(client, path, start) for start in starts])
+        found = pool.map(read, [(routed, path, start) for start in starts])
     assert found == [CONTENT[start : start + 100] for start in starts]
 
 
@@ -113,10 +113,10 @@ def write(client, path):
     file.write(b"not closed")
 
 
-def test_a_forked_process_writes_its_files_when_it_ends(client, directory):
+def test_a_forked_process_writes_its_files_when_it_ends(routed, directory):
     path = f"{directory}/late"
-    process = multiprocessing.get_context("fork").Process(target=write, args=(client, path))
+    process = multiprocessing.get_context("fork").Process(target=write, args=(routed, path))
     process.start()
     process.join(60)
     assert process.exitcode == 0
-    assert client.read_ranges([(path, None, None)]) == [b"not closed"]
+    assert routed.read_ranges([(path, None, None)]) == [b"not closed"]

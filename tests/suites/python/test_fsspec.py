@@ -1,4 +1,7 @@
-"""The file system `penstock://`, with the tests that fsspec has for file systems, and with pyarrow."""
+"""The file system `penstock://`, with the tests that fsspec has for file systems, and with pyarrow.
+
+The tests run with a key, and through the mount.
+"""
 
 import os
 import pickle
@@ -16,14 +19,14 @@ import pytest
 
 
 @pytest.fixture
-def fs(cluster):
-    return fsspec.filesystem("penstock", cluster=cluster, auto_mkdir=True)
+def fs(route):
+    return fsspec.filesystem("penstock", cluster=route, auto_mkdir=True)
 
 
 class Fixtures(abstract.AbstractFixtures):
     @pytest.fixture
-    def fs(self, cluster):
-        return fsspec.filesystem("penstock", cluster=cluster, auto_mkdir=True)
+    def fs(self, route):
+        return fsspec.filesystem("penstock", cluster=route, auto_mkdir=True)
 
     @pytest.fixture
     def fs_path(self, directory):
@@ -50,14 +53,14 @@ class TestPipe(abstract.AbstractPipeTests, Fixtures):
     pass
 
 
-def test_a_parquet_file_is_read_through_a_url(cluster, directory, mounted):
+def test_a_parquet_file_is_read_through_a_url(route, directory, mounted):
     table = pyarrow.table({"number": range(300_000), "name": [f"row {row}" for row in range(300_000)]})
     url = f"penstock:/{directory}/table.parquet"
-    with fsspec.open(url, "wb", cluster=cluster) as file:
+    with fsspec.open(url, "wb", cluster=route) as file:
         pyarrow.parquet.write_table(table, file, row_group_size=50_000)
-    with fsspec.open(url, cluster=cluster) as file:
+    with fsspec.open(url, cluster=route) as file:
         assert pyarrow.parquet.read_table(file) == table
-    with fsspec.open(url, cluster=cluster) as file:
+    with fsspec.open(url, cluster=route) as file:
         found = pyarrow.parquet.ParquetFile(file).read_row_group(3, ["name"])
         assert found == table.select(["name"]).slice(150_000, 50_000)
     assert pyarrow.parquet.read_table(mounted / "table.parquet") == table
@@ -174,7 +177,7 @@ def test_files_are_appended_updated_and_pickled(fs, directory):
     assert pickle.loads(pickle.dumps(fs)).cat(path) == b"_123456789abc"
 
 
-def test_a_committed_file_is_durable(fs, directory, requests):
+def test_a_committed_file_is_durable(fs, route, cluster, directory, requests):
     """TR3: a file is synced before it gets its name, and its directory afterwards."""
     path, steps = f"{directory}/file", []
 
@@ -196,7 +199,8 @@ def test_a_committed_file_is_durable(fs, directory, requests):
         with unittest.mock.patch.object(fs, "client", Watched(fs.client)):
             file.commit()
         assert steps == ["write", "sync", "close", *naming]
-        assert (requests() - before)["sync"] >= (1 if autocommit else 2)
+        # A mount can commit with other requests. test_mount.py checks its system calls.
+        assert route != cluster or (requests() - before)["sync"] >= (1 if autocommit else 2)
         assert fs.cat(path) == b"content"
 
 
@@ -213,7 +217,7 @@ def test_a_file_that_was_not_written_completely_is_not_committed(fs, directory):
     assert fs.cat(f"{directory}/file") == b"old"
 
 
-def test_a_program_need_not_close_files_that_it_reads(cluster, fs, directory):
+def test_a_program_need_not_close_files_that_it_reads(route, fs, directory):
     fs.pipe_file(f"{directory}/file", b"content")
     program = """
 import sys, fsspec
@@ -223,11 +227,12 @@ assert early.read() == late.read() == b"content"
 fs.client.close()
 early.close()
 """
-    command = [sys.executable, "-c", program, cluster, f"{directory}/file"]
+    command = [sys.executable, "-c", program, route, f"{directory}/file"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
+@pytest.mark.parametrize("route", ["key"], indirect=True)
 def test_rm_removes_a_tree_with_one_request(fs, directory, mounted, requests):
     """TR4"""
     fs.pipe({f"{directory}/{top}/{number}/file": b"1" for top in ("step-1", "step-2", "kept") for number in range(3)})

@@ -12,6 +12,9 @@ import penstock
 import pytest
 from suite import until
 
+# For what holds only for a connection to the cluster.
+with_key = pytest.mark.parametrize("route", ["key"], indirect=True)
+
 
 class Adapter:
     """Submits batches, and waits for their results with the descriptor."""
@@ -51,8 +54,8 @@ class Adapter:
 
 
 @pytest.fixture
-def adapter(cluster, directory):
-    with Adapter(f"{directory}/new/kv", cluster=cluster) as adapter:
+def adapter(route, directory):
+    with Adapter(f"{directory}/new/kv", cluster=route) as adapter:
         yield adapter
 
 
@@ -96,17 +99,17 @@ def test_many_batches_at_the_same_time(adapter, client, directory):
     assert ok and buffers == [value] * 20
 
 
-def test_a_value_is_replaced_unless_that_is_switched_off(adapter, cluster, directory):
+def test_a_value_is_replaced_unless_that_is_switched_off(adapter, route, directory):
     adapter.set({"key": b"old"})
-    with Adapter(f"{directory}/new/kv", cluster=cluster, overwrite=False) as other:
+    with Adapter(f"{directory}/new/kv", cluster=route, overwrite=False) as other:
         assert other.set({"key": b"other", "new": b"1"}) == (True, "", [True, True])
     assert adapter.get({"key": 3})[1] == [b"old"]
     adapter.set({"key": b"newer"})
     assert adapter.get({"key": 5})[1] == [b"newer"]
 
 
-def test_closing_waits_for_batches(cluster, directory):
-    adapter = Adapter(directory, cluster=cluster)
+def test_closing_waits_for_batches(route, directory):
+    adapter = Adapter(directory, cluster=route)
     value = os.urandom(30_000_000)
     adapter.client.submit_batch_set(["large"], [value])
     adapter.client.close()
@@ -114,18 +117,18 @@ def test_closing_waits_for_batches(cluster, directory):
     for call in (adapter.client.drain_completions, lambda: adapter.client.submit_batch_exists(["large"])):
         with pytest.raises(ValueError, match="closed"):
             call()
-    with Adapter(directory, cluster=cluster) as adapter:
+    with Adapter(directory, cluster=route) as adapter:
         assert adapter.get({"large": len(value)})[1] == [value]
 
 
-def test_a_program_that_does_not_close_its_store_loses_nothing(cluster, directory):
+def test_a_program_that_does_not_close_its_store_loses_nothing(route, directory):
     program = """
 import sys, penstock.kv
 store = penstock.kv.BatchClient(sys.argv[2], sys.argv[1])
 store.submit_batch_set(["large"], [b"x" * 30_000_000])
 """
-    subprocess.run([sys.executable, "-c", program, cluster, directory], check=True, timeout=60)
-    with Adapter(directory, cluster=cluster) as adapter:
+    subprocess.run([sys.executable, "-c", program, route, directory], check=True, timeout=60)
+    with Adapter(directory, cluster=route) as adapter:
         assert adapter.get({"large": 30_000_000}) == ((True, "", [True]), [b"x" * 30_000_000])
 
 
@@ -141,7 +144,7 @@ def test_wrong_arguments(adapter):
             adapter.client.submit_batch_get(keys, buffers)
 
 
-def test_memory_of_ctypes_is_accepted(adapter, client, directory):
+def test_memory_of_ctypes_is_accepted(adapter, routed, directory):
     """TR9: engines wrap a pointer in an array of ctypes."""
 
     class Pair(ctypes.Structure):
@@ -152,14 +155,15 @@ def test_memory_of_ctypes_is_accepted(adapter, client, directory):
         source, targets = kind.from_buffer_copy(value), [kind() for _ in range(3)]
         assert adapter.wait(adapter.client.submit_batch_set(["key"], [source]))[0]
         assert adapter.wait(adapter.client.submit_batch_get(["key"], targets[:1]))[0]
-        with client.open(f"{directory}/file", "w+b", buffering=0) as file:
+        with routed.open(f"{directory}/file", "w+b", buffering=0) as file:
             assert file.write(source) == 8
             file.seek(0)
             assert file.readinto(targets[1]) == 8
-            assert client.read_ranges_into([(file, 0, targets[2])]) == [8]
+            assert routed.read_ranges_into([(file, 0, targets[2])]) == [8]
         assert [bytes(target) for target in targets] == [value] * 3
 
 
+@with_key
 def test_storing_a_value_is_one_request(adapter, requests):
     """TR7"""
     before = requests()
@@ -171,7 +175,7 @@ def test_storing_a_value_is_one_request(adapter, requests):
     assert adapter.get({"47": 4096})[1] == [b"\1" * 4096]
 
 
-def test_a_killed_program_leaves_no_names(cluster, client, directory):
+def test_a_killed_program_leaves_no_names(route, client, directory):
     """TR7"""
     program = """
 import os, select, sys, penstock.kv
@@ -181,11 +185,12 @@ for key in range(200):
 select.select([store.event_fd()], [], [])
 os.kill(os.getpid(), 9)
 """
-    assert subprocess.run([sys.executable, "-c", program, cluster, directory], timeout=60).returncode == -9
+    assert subprocess.run([sys.executable, "-c", program, route, directory], timeout=60).returncode == -9
     entries = client.scandir(directory)
     assert entries and all(entry.name.isdigit() and entry.stat.st_size == 100_000 for entry in entries)
 
 
+@with_key
 def test_a_value_can_be_read_while_it_is_replaced(adapter, cluster, directory, metrics):
     """TR7: the reader stops in the middle of the old value, until its chunks are gone."""
     program = """
@@ -212,6 +217,7 @@ assert ok and buffer.count(buffer[0]) == len(buffer), error
     assert reader.returncode == 0
 
 
+@with_key
 def test_a_store_reports_that_its_directory_was_removed(adapter, client, directory):
     assert adapter.set({"first": b"1"})[0]
     client.remove_tree(f"{directory}/new")

@@ -19,12 +19,12 @@ from penstock.kv import Store
 from servers import paused
 from suite import until
 from test_fork import child, wait
-from test_kv import Adapter
+from test_kv import Adapter, with_key
 
 
 @pytest.fixture
-def store(cluster, directory):
-    with Store(directory, cluster) as store:
+def store(route, directory):
+    with Store(directory, route) as store:
         yield store
 
 
@@ -40,6 +40,7 @@ def read(store, key, length):
     return buffer if store.get([key], [buffer]) == [True] else None
 
 
+@with_key
 def test_tr8_one_request_finds_256_keys(store, requests):
     keys = [str(number) for number in range(600)]
     assert all(store.set(keys[::7], [b"value"] * len(keys[::7])))
@@ -188,6 +189,7 @@ def test_tr8_an_interrupt_is_raised_when_the_buffers_are_free(local_store, inter
         disturbed.result()
 
 
+@with_key
 def test_tr8_buffers_outlive_a_second_interrupt(store, interrupt):
     store.set(["a"], [b"12345"])
     buffer = Memory(5)
@@ -211,8 +213,8 @@ def test_tr8_buffers_outlive_a_second_interrupt(store, interrupt):
     assert reference() is None
 
 
-def test_tr8_closing_ends_all_operations(cluster, directory):
-    store = Store(directory, cluster)
+def test_tr8_closing_ends_all_operations(route, directory):
+    store = Store(directory, route)
     stored = []
 
     def use(thread):
@@ -231,24 +233,24 @@ def test_tr8_closing_ends_all_operations(cluster, directory):
         for user in users:
             user.result()
     store.close()
-    with Store(directory, cluster) as store:
+    with Store(directory, route) as store:
         assert all(store.exists(["large", *stored]))
 
 
-def test_tr8_a_store_that_is_dropped_ends_its_batches_and_its_thread(cluster, directory):
+def test_tr8_a_store_that_is_dropped_ends_its_batches_and_its_thread(route, directory):
     before = set(threading.enumerate())
-    assert Store(directory, cluster).start_set(["a"], [bytes(1_000_000)]).wait() == [True]
+    assert Store(directory, route).start_set(["a"], [bytes(1_000_000)]).wait() == [True]
     until("the end of the threads", lambda: set(threading.enumerate()) <= before)
 
 
-def test_tr8_a_program_that_does_not_close_its_store_loses_nothing(store, cluster, directory):
+def test_tr8_a_program_that_does_not_close_its_store_loses_nothing(store, route, directory):
     program = """
 import sys, penstock.kv
 kept = penstock.kv.Store(sys.argv[2], sys.argv[1])
 kept.start_set(["kept"], [b"x" * 20_000_000])
 penstock.kv.Store(sys.argv[2], sys.argv[1]).start_set(["dropped"], [b"y" * 20_000_000])
 """
-    ended = subprocess.run([sys.executable, "-c", program, cluster, directory], capture_output=True, timeout=60)
+    ended = subprocess.run([sys.executable, "-c", program, route, directory], capture_output=True, timeout=60)
     assert (ended.returncode, ended.stderr) == (0, b"")
     assert [read(store, key, 20_000_000) for key in ("kept", "dropped")] == [b"x" * 20_000_000, b"y" * 20_000_000]
 

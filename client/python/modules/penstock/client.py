@@ -114,7 +114,7 @@ class Client(_filesets.Filesets):
             raise OSError(
                 errno.ENOTSUP,
                 "the wheel cannot manage snapshots, clones, the trash, caches and data sets through a mount; "
-                "use the program `penstock`, or give a cluster file as `cluster` or in PENSTOCK_CLUSTER",
+                "give a cluster file as `cluster` or in PENSTOCK_CLUSTER, or use the program `penstock`",
             )
         return self._core
 

@@ -174,5 +174,5 @@ def _check_link(name: str, target: str, links: int) -> None:
     if links > LINKS_MAX:
         raise OSError(errno.ELOOP, f"the path leads through more than {LINKS_MAX} symlinks")
     if target.startswith("/"):
-        message = f"the symlink `{name}` leads to the absolute path {target}; make it relative, or open it without the wheel"
+        message = f"the symlink `{name}` leads to the absolute path {target}; make it relative"
         raise OSError(errno.ENOTSUP, message)
