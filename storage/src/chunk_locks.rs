@@ -25,7 +25,7 @@ pub(crate) struct ChunkLock<'a> {
 struct Waiter<'a> {
     locks: &'a ChunkLocks,
     id: ChunkId,
-    turn: oneshot::Receiver<()>,
+    handover: oneshot::Receiver<()>,
 }
 
 impl ChunkLocks {
@@ -41,7 +41,7 @@ impl ChunkLocks {
 
     /// Waits for the lock of a chunk.
     pub(crate) async fn take(&self, id: ChunkId) -> ChunkLock<'_> {
-        let (sender, turn) = oneshot::channel();
+        let (sender, handover) = oneshot::channel();
         match self.0.lock().entry(id) {
             Entry::Vacant(free) => {
                 free.insert(Waiters::new());
@@ -57,9 +57,13 @@ impl ChunkLocks {
             }
         }
         let locks = self;
-        let mut waiter = Waiter { locks, id, turn };
-        let turn = (&mut waiter.turn).await;
-        turn.expect("a queue keeps the sender of each waiter");
+        let mut waiter = Waiter {
+            locks,
+            id,
+            handover,
+        };
+        let handover = (&mut waiter.handover).await;
+        handover.expect("a queue keeps the sender of each waiter");
         ChunkLock { locks, id }
     }
 
@@ -100,9 +104,9 @@ impl Drop for ChunkLock<'_> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.turn.close();
+        self.handover.close();
         // It has got the lock, and has not noticed that.
-        if self.turn.try_recv().is_ok() {
+        if self.handover.try_recv().is_ok() {
             self.locks.release(self.id);
         }
     }

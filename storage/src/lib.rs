@@ -23,6 +23,7 @@ mod serve;
 pub mod server;
 
 mod chunk_locks;
+mod confirm_rounds;
 mod disk;
 mod forward_budget;
 mod forwards;

@@ -31,6 +31,7 @@ use types::{
 };
 
 use crate::{
+    confirm_rounds::Rounds,
     disk::Disk,
     forward_budget::ForwardBudget,
     forwards::Forwards,
@@ -38,7 +39,6 @@ use crate::{
     map_file::MapFile,
     metrics,
     replica::role::{Refusal, Standing},
-    serve::confirm::Rounds,
     target::{Target, View, changes::Changes},
 };
 

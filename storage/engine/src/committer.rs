@@ -33,7 +33,7 @@ use crate::{
     error::EngineError,
     group::{BLOCK_BYTES, GroupId},
     health::Health,
-    log::{Appended, Log, LogData, Piece},
+    log::{Appended, Log, LogData, PayloadPart},
     slots::SlotPool,
 };
 
@@ -55,7 +55,7 @@ const QUEUE_BYTES_MAX: u64 = 8 << 20;
 pub(crate) struct Entry {
     pub(crate) encoded: Vec<u8>,
     /// Blocks that are written into the log with this entry.
-    pub(crate) payload: Option<(Arc<LogData>, Piece)>,
+    pub(crate) payload: Option<(Arc<LogData>, PayloadPart)>,
     /// The new values of the changed records. Empty for entries that only describe where blocks
     /// are.
     pub(crate) after: Vec<(RecordKey, RecordValue)>,
@@ -395,9 +395,9 @@ impl CommitQueue {
             .collect();
         let payload = entries.iter().filter_map(|entry| entry.payload.as_ref());
         let padding = payload.clone().next().map_or(0, |(data, _)| data.padding);
-        let mut pieces = Vec::with_capacity(entries.len());
-        pieces.extend(payload.map(|(_, piece)| piece.clone()));
-        let appended = self.log.append(&encoded, &pieces, padding).await;
+        let mut parts = Vec::with_capacity(entries.len());
+        parts.extend(payload.map(|(_, part)| part.clone()));
+        let appended = self.log.append(&encoded, &parts, padding).await;
         let appended =
             appended.map_err(|error| self.health.fail(format!("cannot write the log: {error}")))?;
         self.handle_durable(entries, &appended);
@@ -413,9 +413,9 @@ impl CommitQueue {
     /// next checkpoint.
     fn handle_durable(&self, entries: &mut [Entry], appended: &Appended) {
         let mut at = appended.payload_at;
-        for (data, piece) in entries.iter_mut().filter_map(|it| it.payload.take()) {
+        for (data, part) in entries.iter_mut().filter_map(|it| it.payload.take()) {
             data.put(&appended.segment, at);
-            at += u32::try_from(piece.bytes.len() / BLOCK_BYTES as usize).unwrap_or(0);
+            at += u32::try_from(part.bytes.len() / BLOCK_BYTES as usize).unwrap_or(0);
         }
         let changes = entries.iter_mut().map(|it| std::mem::take(&mut it.after));
         // This must happen before the replaced records are dropped: the checkpointer determines

@@ -57,7 +57,7 @@ use crate::{
     error::{EngineError, OpenError},
     group::GroupId,
     health::Health,
-    log::{Log, LogData, Piece, entry::LogEntry},
+    log::{Log, LogData, PayloadPart, entry::LogEntry},
     meta_store::{MetaStore, fjall::FjallStore},
     open::{self, Contradictions},
     slots::SlotPool,
@@ -588,7 +588,7 @@ impl Drop for Held<'_> {
 pub(crate) struct NewRecord {
     pub(crate) record: Option<Record>,
     pub(crate) encoded: Vec<u8>,
-    pub(crate) payload: Option<(Arc<LogData>, Piece)>,
+    pub(crate) payload: Option<(Arc<LogData>, PayloadPart)>,
     /// The group whose data must be durable before the entry is written.
     pub(crate) dirty: Option<GroupId>,
     /// The records of channels that change together with the chunk.

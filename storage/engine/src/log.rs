@@ -70,27 +70,26 @@ pub(crate) struct LogStart {
 
 /// Whole blocks for the payload of a batch.
 #[derive(Clone, Debug)]
-pub(crate) struct Piece {
+pub(crate) struct PayloadPart {
     pub(crate) bytes: SharedBuf,
     /// The checksum of all bytes, if it is known. They are not hashed again then.
     pub(crate) checksum: Option<Checksum>,
 }
 
-impl From<SharedBuf> for Piece {
+impl From<SharedBuf> for PayloadPart {
     fn from(bytes: SharedBuf) -> Self {
         let checksum = None;
         Self { bytes, checksum }
     }
 }
 
-/// The checksum of these pieces, one after the other.
-fn checksum_of(pieces: &[Piece]) -> Checksum {
-    pieces.iter().fold(Checksum::default(), |before, piece| {
-        let length = u32::try_from(piece.bytes.len()).expect("a piece fits into a segment");
+/// The checksum of these parts, one after the other.
+fn checksum_of(parts: &[PayloadPart]) -> Checksum {
+    parts.iter().fold(Checksum::default(), |before, part| {
+        let length = u32::try_from(part.bytes.len()).expect("a part fits into a segment");
         let joined = |checksum| checksums::join(before, checksum, length);
-        piece
-            .checksum
-            .map_or_else(|| before.append(&piece.bytes), joined)
+        part.checksum
+            .map_or_else(|| before.append(&part.bytes), joined)
     })
 }
 
@@ -395,11 +394,11 @@ impl Log {
     pub(crate) async fn append(
         &self,
         entries: &[Vec<u8>],
-        payload: &[Piece],
+        payload: &[PayloadPart],
         padding: usize,
     ) -> io::Result<Appended> {
         let head_bytes = batch::head_blocks(entries) * BLOCK_BYTES as usize;
-        let payload_bytes: usize = payload.iter().map(|piece| piece.bytes.len()).sum();
+        let payload_bytes: usize = payload.iter().map(|part| part.bytes.len()).sum();
         let total = head_bytes + payload_bytes;
         let blocks = u32::try_from(total / BLOCK_BYTES as usize).map_err(io::Error::other)?;
         let (segment, at) = self.room(blocks).await?;
@@ -412,7 +411,7 @@ impl Log {
         };
         let mut buf = self.0.buffers.allocate(total);
         let mut offset = head_bytes;
-        for Piece { bytes, .. } in payload {
+        for PayloadPart { bytes, .. } in payload {
             buf[offset..offset + bytes.len()].copy_from_slice(bytes);
             offset += bytes.len();
         }
@@ -521,11 +520,9 @@ impl Log {
         let zeros = zeros.freeze();
         let mut offset = 0;
         while offset < bytes {
-            let piece = zeros.slice(0..to_usize(ZERO_PIECE_BYTES.min(bytes - offset)));
-            offset += piece.len() as u64;
-            device
-                .write(file, offset - piece.len() as u64, piece)
-                .await?;
+            let part = zeros.slice(0..to_usize(ZERO_PIECE_BYTES.min(bytes - offset)));
+            offset += part.len() as u64;
+            device.write(file, offset - part.len() as u64, part).await?;
         }
         device.sync(file).await
     }

@@ -116,7 +116,8 @@ impl Weight {
 
 fn channel_record(
     target: TargetId,
-    (client, channel): (ClientId, ChannelId),
+    client: ClientId,
+    channel: ChannelId,
     stored: Option<StoredChannel>,
 ) -> (RecordKey, RecordValue) {
     let key = RecordKey::Channel(ChannelKey {
@@ -350,7 +351,9 @@ impl State {
         // With space for the record of a chunk, which a commit adds.
         let mut records = Vec::with_capacity(2);
         for done in done {
-            let changed = |channel, stored| records.push(channel_record(target, channel, stored));
+            let changed = |(client, channel), stored| {
+                records.push(channel_record(target, client, channel, stored));
+            };
             state.channels.put(done, changed);
         }
         records
@@ -360,7 +363,7 @@ impl State {
     pub(crate) fn clear_channels(&mut self, target: TargetId) -> Vec<(RecordKey, RecordValue)> {
         let state = self.targets.get_mut(&target);
         let cleared = state.map_or_else(Vec::new, |state| state.channels.clear());
-        let record = |channel| channel_record(target, channel, None);
+        let record = |(client, channel)| channel_record(target, client, channel, None);
         cleared.into_iter().map(record).collect()
     }
 

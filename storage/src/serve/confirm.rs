@@ -11,20 +11,9 @@
 //! before it serves, and the target that resyncs it first has the head confirm all that it holds
 //! itself (`everything`).
 
-use std::{
-    ops::RangeInclusive,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
-use common::{
-    backoff::Backoff,
-    env::{Env, Instant},
-    shutdown::ShutdownSignal,
-};
+use common::{backoff::Backoff, env::Instant, shutdown::ShutdownSignal};
 use futures::{FutureExt as _, StreamExt, stream};
 use types::{
     chunk::ChunkId,
@@ -36,18 +25,13 @@ use types::{
 
 use super::change;
 use crate::{
+    confirm_rounds::GATHER,
     metrics,
     node::Node,
     replica::role::{Standing, address_of},
     target::{Target, unconfirmed},
 };
 
-/// How long versions are collected at least before the head is asked about them. A read that needs
-/// one earlier asks at once.
-const GATHER: Duration = Duration::from_millis(50);
-/// They are collected for up to so many of these periods, while the node gets more of them and no
-/// read needs one.
-const PERIODS_MAX: u32 = 20;
 /// The longest pause after questions that confirmed nothing.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the head may take to answer: it waits for updates under way.
@@ -62,41 +46,6 @@ const LOCK_LIMIT: Duration = Duration::from_millis(20);
 /// Chunks of one question that the head waits for at a time.
 const WAITS_PARALLEL: usize = 64;
 
-/// Decides when the followers of a node ask their heads in the background.
-#[derive(Debug, Default)]
-pub(crate) struct Rounds {
-    /// Whether a follower has committed a version in this period.
-    has_more: AtomicBool,
-    /// Whether a read has had to ask in this round.
-    is_wanted: AtomicBool,
-    ended: AtomicU64,
-    /// The first follower that waits for a round holds this, and times it for all.
-    timing: tokio::sync::Mutex<()>,
-}
-
-impl Rounds {
-    /// Notes that a follower has another version to ask about.
-    pub(crate) fn note_version(&self) {
-        self.has_more.store(true, Relaxed);
-    }
-
-    async fn next(&self, env: &Env) {
-        let before = self.ended.load(Relaxed);
-        let _timing = self.timing.lock().await;
-        if self.ended.load(Relaxed) != before {
-            return;
-        }
-        for _ in 0..PERIODS_MAX {
-            self.has_more.store(false, Relaxed);
-            env.sleep(GATHER).await;
-            if self.is_wanted.swap(false, Relaxed) || !self.has_more.load(Relaxed) {
-                break;
-            }
-        }
-        self.ended.fetch_add(1, Relaxed);
-    }
-}
-
 /// Waits until the head has committed the version of a chunk that this target has committed.
 ///
 /// # Errors
@@ -108,7 +57,7 @@ pub(crate) async fn chunk(
     deadline: Instant,
 ) -> Result<(), Status> {
     metrics::version_asked();
-    node.confirmations.is_wanted.store(true, Relaxed);
+    node.confirmations.note_read();
     until_confirmed(node, target, chunk..=chunk, deadline).await
 }
 
@@ -122,7 +71,7 @@ pub(crate) async fn file(
     inode: InodeId,
     deadline: Instant,
 ) -> Result<(), Status> {
-    node.confirmations.is_wanted.store(true, Relaxed);
+    node.confirmations.note_read();
     until_confirmed(node, target, unconfirmed::of_inodes(inode, inode), deadline).await
 }
 
@@ -310,42 +259,5 @@ async fn wait(
             }
         }
         return self::committed(target, chunk);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// How long two followers wait for a round, while `event` happens every 10 ms for so long.
-    async fn round(busy: Duration, event: impl Fn(&Rounds)) -> Duration {
-        let (env, rounds) = (Env::seeded(1), Rounds::default());
-        let began = env.now();
-        let events = async {
-            env.sleep(Duration::from_millis(5)).await;
-            while env.now() - began < busy {
-                event(&rounds);
-                env.sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let waits = async {
-            tokio::join!(rounds.next(&env), rounds.next(&env));
-            env.now() - began
-        };
-        tokio::join!(waits, events).0
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_round_ends_when_the_writes_end_or_a_read_has_had_to_ask() {
-        assert_eq!(round(Duration::ZERO, |_| {}).await, GATHER);
-        assert_eq!(round(3 * GATHER, Rounds::note_version).await, 4 * GATHER);
-        let endless = 2 * PERIODS_MAX * GATHER;
-        let longest = round(endless, Rounds::note_version).await;
-        assert_eq!(longest, PERIODS_MAX * GATHER);
-        let with_reads = |rounds: &Rounds| {
-            rounds.note_version();
-            rounds.is_wanted.store(true, Relaxed);
-        };
-        assert_eq!(round(endless, with_reads).await, GATHER);
     }
 }

@@ -74,14 +74,14 @@ pub(crate) fn is_compact(entries: &[Vec<u8>], payload_bytes: usize, padding: usi
 /// checksum `sum`.
 pub(crate) fn seal(buf: &mut [u8], id: BatchId, entries: &[Vec<u8>], sum: Checksum) {
     let (head, payload) = buf.split_at_mut(head_blocks(entries) * BLOCK);
-    write_head(head, VERSION, id, entries, (sum, payload.len()));
+    write_head(head, VERSION, id, entries, sum, payload.len());
 }
 
 /// Writes the header and the entries into the padding of a block.
 pub(crate) fn seal_compact(block: &mut [u8], id: BatchId, entries: &[Vec<u8>]) {
     let (payload, head) = block.split_at_mut(COMPACT_AT);
-    let payload = (Checksum::of(payload), payload.len());
-    write_head(head, COMPACT_VERSION, id, entries, payload);
+    let sum = Checksum::of(payload);
+    write_head(head, COMPACT_VERSION, id, entries, sum, payload.len());
 }
 
 fn write_head(
@@ -89,7 +89,8 @@ fn write_head(
     version: u16,
     id: BatchId,
     entries: &[Vec<u8>],
-    (payload_sum, payload_bytes): (Checksum, usize),
+    payload_sum: Checksum,
+    payload_bytes: usize,
 ) {
     let payload_blocks = payload_bytes.div_ceil(BLOCK);
     let mut at = HEADER_BYTES;

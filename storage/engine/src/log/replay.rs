@@ -283,14 +283,14 @@ mod tests {
                 blocks: u32::try_from(blocks).unwrap(),
             };
             let entries = [entry(number).encode(), moved.encode()];
-            // Batches have pieces with and without a checksum.
-            let pieces = (0..blocks).map(|block| {
+            // Batches have parts with and without a checksum.
+            let parts = (0..blocks).map(|block| {
                 let bytes = payload.slice(block * BLOCK..(block + 1) * BLOCK);
                 let checksum = (block % 3 != 1).then(|| types::checksum::Checksum::of(&bytes));
-                crate::log::Piece { bytes, checksum }
+                crate::log::PayloadPart { bytes, checksum }
             });
-            let pieces = Vec::from_iter(pieces);
-            log.append(&entries, &pieces, 0).await.unwrap();
+            let parts = Vec::from_iter(parts);
+            log.append(&entries, &parts, 0).await.unwrap();
         }
     }
 

@@ -21,7 +21,7 @@ fn count(load: &Load) -> Option<usize> {
     }
 }
 
-/// The same for the slow ticks of this thread.
+/// How many timers wait for the slow ticks of this thread, if it has any.
 fn listed() -> Option<usize> {
     THREAD.with_borrow(|thread| count(&thread.distant))
 }

@@ -26,7 +26,7 @@ use crate::{
     error::EngineError,
     group::{BLOCK_BYTES, DEVICE_BLOCK_BYTES, SizeClass, block_count, round_down, round_up},
     log::{
-        LogData, Piece,
+        LogData, PayloadPart,
         entry::{StoredBody, StoredPatch},
     },
     slots::{Purpose, Slot},
@@ -46,7 +46,7 @@ pub(super) struct Written {
     /// How the content is described in the log.
     pub(super) body: StoredBody,
     /// The blocks to write into the log.
-    pub(super) payload: Option<(Arc<LogData>, Piece)>,
+    pub(super) payload: Option<(Arc<LogData>, PayloadPart)>,
     /// Whether bytes were written to the slot.
     pub(super) in_slot: bool,
 }
@@ -182,7 +182,7 @@ impl Inner {
         let patch = logged(blocks.start, sums, &data, 0);
         let keep = block_count(base.source.length());
         let checksum = hashed.map(Hashed::whole);
-        let payload = Some((data, Piece { bytes, checksum }));
+        let payload = Some((data, PayloadPart { bytes, checksum }));
         Ok(patched(base, shape.length, keep, &[patch], payload))
     }
 
@@ -488,7 +488,7 @@ fn patched(
     length: u32,
     keep: u32,
     patches: &[Patch<Logged>],
-    payload: Option<(Arc<LogData>, Piece)>,
+    payload: Option<(Arc<LogData>, PayloadPart)>,
 ) -> Written {
     let old = &base.source.detail;
     let detail: Detail = old
