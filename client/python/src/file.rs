@@ -12,6 +12,7 @@ use pyo3::{
 use rustix::{fs::OFlags, io::Errno};
 use types::{
     id::{InodeId, LockOwner},
+    inode::FileKind,
     rpc::meta::AttrChange,
     status::{Status, StatusCode},
 };
@@ -263,6 +264,11 @@ async fn open_once(
         LastName::Followed
     };
     let found = connection.locate(path, last).await?;
+    if let Some(inode) = &found.inode {
+        // This also refuses a path that ends with `.` or `..`. Its last name is empty, and `create`
+        // would make a file without a name.
+        check_existing(inode.kind(), is_exclusive)?;
+    }
     if flags.contains(OFlags::CREATE) {
         let options = CreateOptions {
             access: access(flags),
@@ -294,6 +300,16 @@ async fn open_once(
         }
     }
     Ok(opened)
+}
+
+fn check_existing(kind: FileKind, is_exclusive: bool) -> Result<(), Status> {
+    let (code, message) = match kind {
+        _ if is_exclusive => (StatusCode::Exists, "the path exists"),
+        FileKind::File => return Ok(()),
+        FileKind::Directory => (StatusCode::IsDirectory, "this is a directory"),
+        _ => (StatusCode::InvalidArgument, "this is no regular file"),
+    };
+    Err(Status::new(code, message))
 }
 
 async fn truncate(open: &Open, inode: InodeId, length: u64) -> Result<(), Status> {

@@ -358,6 +358,9 @@ fn make_or_find(made: Result<(), Status>) -> Result<bool, Status> {
 async fn mkdir(connection: &Connection, path: &[u8], mode: u32) -> Result<(), Status> {
     let Connection { files, user, .. } = connection;
     let found = connection.locate(path, LastName::NotLookedUp).await?;
+    if found.name.is_empty() {
+        return Err(Status::new(StatusCode::Exists, "the directory exists"));
+    }
     let mode = NewMode {
         mode,
         umask: umask(),

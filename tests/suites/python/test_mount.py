@@ -99,9 +99,6 @@ PATHS = [
     "x" * 256,
     "nul\0",
 ]
-# For these, a mount gives the answer of Linux, and a connection gives another one.
-DOTS = ["full/.", "full/..", "to-full/..", "up/..", "missing/.."]
-DIFFERENT = {"read": ["fifo"], "write": ["fifo", *DOTS], "create": DOTS, "mkdir": DOTS, "makedirs": DOTS}
 OPERATIONS = {
     "stat": lambda client, path: client.stat(path).st_mode,
     "lstat": lambda client, path: client.stat(path, follow_symlinks=False).st_mode,
@@ -134,7 +131,7 @@ def test_results_and_errors_are_those_of_a_connection(client, directory, mount, 
 
     def outcomes(client, side):
         found, top = {}, None
-        for number, name in enumerate(it for it in PATHS if it not in DIFFERENT.get(operation, [])):
+        for number, name in enumerate(PATHS):
             if top is None:
                 prepare(top := mounted / f"{side}-{number}/case")
                 fresh = names(top)
