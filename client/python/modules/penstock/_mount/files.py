@@ -126,6 +126,8 @@ class Files:
 
     def open(self, path: bytes, flags: int, mode: int) -> File:
         with self._locate(path, LastName.NOT_LOOKED_UP if flags & os.O_EXCL else LastName.FOLLOWED) as at:
+            if at.name == b"." and flags & os.O_EXCL:
+                raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
             # Linux would open a directory, and would wait for the other end of a FIFO.
             if at.name == b"." or (at.mode is not None and stat.S_ISDIR(at.mode)):
                 raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
