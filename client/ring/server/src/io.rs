@@ -25,7 +25,7 @@ use common::{
     trace::{self, Work},
 };
 use files::{
-    Departures, Freshness, Landed, Needs, ReadInto, Requester, Route, Tenant, WriteOptions,
+    Departures, Freshness, Landed, Needs, Portion, ReadInto, Requester, Route, Tenant, WriteOptions,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use handover::HandoverRecord;
@@ -335,14 +335,16 @@ impl SingleIo {
                 Direction::Write => pin_with(|| self.write(piece)).await,
             }
         });
-        self.run(route, bytes, work).await?
+        self.run(route, bytes, &Mutex::default(), work).await?
     }
 
-    /// Runs work on the file as one operation of the user, which needs `bytes` of memory.
+    /// Runs work on the file as one operation of the user, which needs `bytes` of memory. They are
+    /// in `portion` from the start of the work.
     async fn run<T: Send>(
         &self,
         route: Route,
         bytes: usize,
+        portion: &Mutex<Option<Portion>>,
         work: Work<'_, T>,
     ) -> Result<T, Failure> {
         let (files, user) = (&self.shared.files, self.kind.tenant);
@@ -352,9 +354,8 @@ impl SingleIo {
                     .budget
                     .take(user, route, self.kind.priority, bytes)
             );
-            let _memory = Requester::unless_left(memory)
-                .await
-                .ok_or(Errno::CANCELED)?;
+            let memory = Requester::unless_left(memory).await;
+            *portion.lock() = Some(memory.ok_or(Errno::CANCELED)?);
             // The time limit begins after this. Otherwise I/Os would fail only because there are
             // many.
             let _permit = files.admit(user, Needs::Storage(route)).await?;

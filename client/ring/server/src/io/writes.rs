@@ -5,7 +5,7 @@
 use std::{future::poll_fn, mem, pin::pin, task::Poll};
 
 use common::sync::Mutex;
-use files::Route;
+use files::{Portion, Route};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use handover::HandoverRecord;
 use ring::Direction;
@@ -87,11 +87,15 @@ impl Writes {
 
 /// Adds each of the writes to `ended`.
 async fn write_all(ios: &[SingleIo], route: Route, ended: &Ended) {
-    let first = &ios[0];
+    let (first, portion) = (&ios[0], &Mutex::<Option<Portion>>::default());
     let write = |index: usize| async move {
         let it = &ios[index];
         let written = it.write(0..it.io.length).await;
         let result = written.map_err(|failure| failure.errno(it.name()));
+        // A write that waits for its chain must not keep the memory of all others.
+        if let Some(portion) = &mut *portion.lock() {
+            portion.give_back(it.io.bytes());
+        }
         ended.lock().push((index, result));
     };
     let work = pin!(async {
@@ -107,7 +111,7 @@ async fn write_all(ios: &[SingleIo], route: Route, ended: &Ended) {
         let bytes: usize = ios.iter().map(|it| it.io.bytes()).sum();
         let count = ios.len() as u64;
         (first.kind).count(&first.shared, &first.io, bytes as u64, count);
-        let run = first.run(route, bytes, work).await;
+        let run = first.run(route, bytes, portion, work).await;
         run.map_err(|failure| failure.errno(first.name()))
     };
     // Then none of them has begun.
