@@ -1,7 +1,6 @@
 //! Loading, evicting and limits (protocol DS10 to DS12).
 
 use std::{
-    collections::BTreeSet,
     fs,
     io::Write as _,
     path::Path,
@@ -155,8 +154,11 @@ fn a_full_cache_is_healthy_and_makes_room_without_the_bucket() {
         }
         costs.push(world.counts.now()[0] - gets);
     }
-    // How many chunks were stored depends on when the nodes have reported.
-    assert_eq!(BTreeSet::from_iter(&costs), [&0, &1].into(), "{costs:?}");
+    // How many chunks were stored depends on when the nodes have reported. One that finds room can
+    // be evicted between the two reads, and then costs two requests.
+    let [none, one, two] = [0, 1, 2].map(|cost| costs.iter().filter(|it| **it == cost).count());
+    assert!(none > 0 && one > 3 * two, "{costs:?}");
+    assert_eq!(none + one + two, costs.len(), "{costs:?}");
     let [gets, bytes] = [0, 3].map(|at| world.counts.now()[at] - before[at]);
     assert_eq!(bytes, gets * (4 << 20));
 
