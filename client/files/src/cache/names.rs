@@ -74,6 +74,9 @@ struct Directory {
     /// Set if all names in it are known since then: it was made here, or listed. Each later change
     /// of this client leaves an entry in `names`.
     complete_since: Option<Since>,
+    /// A sweep has dropped an outdated name since then, which may exist. Facts share the slots of
+    /// their notices, so this happens also while the directory is unchanged.
+    has_gaps: bool,
     /// When a server was last asked for all of its names.
     fetched: Option<Instant>,
     /// How many lookups in it needed a server.
@@ -291,6 +294,7 @@ impl NameCache {
                 }
             }
             known.fetched = Some(since.asked);
+            known.has_gaps = false;
             known.complete_since = Some(if is_exact {
                 since.with_own_changes()
             } else {
@@ -310,7 +314,7 @@ impl NameCache {
         let known = names.directories.get(&directory)?;
         known
             .complete_since
-            .filter(|it| self.leases.has_same_names(directory, *it))?;
+            .filter(|it| !known.has_gaps && self.leases.has_same_names(directory, *it))?;
         if known
             .names
             .values()
@@ -409,7 +413,9 @@ impl NameCache {
                 let is_outdated = |since| self.leases.is_outdated(&fact, since);
                 // Without its entry, a valid listing would say that the name does not exist.
                 if is_outdated(*since) || !since.is_cacheable() {
-                    !known.complete_since.is_none_or(is_outdated)
+                    let is_kept = !known.complete_since.is_none_or(is_outdated);
+                    known.has_gaps |= !is_kept;
+                    is_kept
                 } else {
                     inode.is_some()
                 }
@@ -451,6 +457,32 @@ mod tests {
             let directories = names.shards.all().map(|it| it.lock().directories.len());
             assert!(names.count.load(Relaxed).max(directories.sum()) < SWEEP_AFTER + 10);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn notices_about_other_directories_take_no_name_from_a_listing() {
+        let leases = MetaLeases::granted(&Env::seeded(1));
+        let (names, since) = (NameCache::new(&leases), || leases.asks().cacheable());
+        let entry = |number: u64| (format!("{number:03}").into_bytes(), InodeId(100 + number));
+        let existing = Vec::from_iter((0..200).map(entry));
+        let listing = || Names {
+            names: existing.clone(),
+            since: since(),
+        };
+        let before = since();
+        names.listed(DIRECTORY, listing(), || true);
+        let is_outdated = |name: &[u8]| names.find(DIRECTORY, name).is_none();
+        let mut others = (1000..).map(InodeId);
+        while !existing.iter().any(|(name, _)| is_outdated(name)) {
+            leases.notify(Vec::from_iter(others.next().map(Fact::Inode)));
+        }
+        assert!(leases.has_same_names(DIRECTORY, before));
+        for id in others.take(SWEEP_AFTER) {
+            names.knows(Name::new(id, b"name"), Some(id), since());
+        }
+        assert_eq!(names.all(DIRECTORY, 200).map(|all| all.len()), None);
+        names.listed(DIRECTORY, listing(), || true);
+        assert_eq!(names.all(DIRECTORY, 200), Some(existing));
     }
 
     #[tokio::test(start_paused = true)]
