@@ -8,11 +8,10 @@ use std::{
 
 use common::env::Env;
 
-/// How long versions are collected at least before the head is asked about them. A read that needs
-/// one earlier asks at once.
+/// How long a round lasts at least. A read that needs a version earlier asks at once.
 pub(crate) const GATHER: Duration = Duration::from_millis(50);
-/// They are collected for up to so many of these periods, while the node gets more of them and no
-/// read needs one.
+/// A round lasts up to so many of these periods, while the node gets more versions and no read
+/// needs one.
 const PERIODS_MAX: u32 = 20;
 
 /// The rounds that all followers of a node share.

@@ -230,8 +230,6 @@ mod tests {
         }
     }
 
-    /// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format
-    /// version.
     /// Returns the channels that have changed.
     fn put(table: &mut ChannelTable, done: StoredDone) -> Vec<(ClientId, ChannelId)> {
         let mut changed = Vec::new();
@@ -239,6 +237,8 @@ mod tests {
         changed
     }
 
+    /// These bytes are drawn in docs/internals/format/disk.md. Changing them means a new format
+    /// version.
     #[test]
     fn the_bytes_of_a_channel() {
         let stored = StoredChannel {

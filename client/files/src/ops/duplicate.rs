@@ -62,7 +62,8 @@ impl FileSystem {
     }
 
     /// Makes the [`PageCache`](crate::PageCache) drop what is older than the writes that have
-    /// bypassed it and are complete. The caller must not hold a permit of [`admit`](Self::admit).
+    /// bypassed it and are complete. Work that holds a permit of [`admit`](Self::admit) must go on
+    /// while this waits.
     pub fn refresh_page_cache<'a>(&'a self, handle: HandleId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let open = self.ctx.handles.file(handle);
