@@ -325,8 +325,9 @@ def test_a_file_that_is_read_while_its_tree_is_removed_has_its_content_or_an_err
     with client.open(f"{directory}/tree/file", "rb") as file:
         client.remove_tree(f"{directory}/tree")
         # The collector removes the chunks a little later.
+        deadline = time.monotonic() + 120
         with pytest.raises(OSError) as raised:
-            while True:
+            while time.monotonic() < deadline:
                 file.seek(0)
                 assert file.read() == content
                 time.sleep(0.05)
