@@ -149,6 +149,8 @@ struct Shared {
     /// For the reads of each I/O thread, with a state machine and connections of its own
     /// (protocol BA5).
     readers: PerThread<StorageClient>,
+    /// The same for its small updates.
+    writers: PerThread<StorageClient>,
 }
 
 impl StorageClient {
@@ -179,6 +181,7 @@ impl StorageClient {
             refusals: Mutex::default(),
             encoding: Semaphore::new(encode::STRIPES_MAX),
             readers: PerThread::default(),
+            writers: PerThread::default(),
             options,
         };
         Self {
@@ -206,36 +209,42 @@ impl StorageClient {
             .is_some_and(|at| self.shared.env.now() < *at + REFUSAL_KEPT)
     }
 
-    /// What reads use that begin on this thread. It must make no updates, because the numbers of
-    /// its channels are not those of this client.
-    fn for_reads(&self) -> &Arc<Shared> {
-        let Shared {
-            env,
-            endpoint,
-            routing,
-            client,
-            options,
-            readers,
-            ..
-        } = &*self.shared;
-        let make = || {
-            Self::new(
-                env,
-                endpoint.for_one_thread(),
-                routing.clone(),
-                *client,
-                options.clone(),
-            )
-        };
-        &readers.get(make).unwrap_or(self).shared
-    }
-
     fn deadline(&self) -> Instant {
         self.until.unwrap_or_else(|| self.shared.deadline())
     }
 }
 
 impl Shared {
+    /// What reads use that begin on this thread.
+    fn for_reads(self: &Arc<Self>) -> &Arc<Self> {
+        self.of_thread(&self.readers, Endpoint::for_one_thread)
+    }
+
+    /// What sends the small updates of this thread.
+    fn for_small_updates(self: &Arc<Self>) -> &Arc<Self> {
+        self.of_thread(&self.writers, Endpoint::for_updates_of_thread)
+    }
+
+    /// The client of this I/O thread; on other threads this one. No update may take one of its
+    /// channels, because their numbers are those of this client's channels too.
+    fn of_thread<'a>(
+        self: &'a Arc<Self>,
+        clients: &'a PerThread<StorageClient>,
+        endpoint: fn(&Endpoint) -> Endpoint,
+    ) -> &'a Arc<Self> {
+        let make = || {
+            let (endpoint, routing) = (endpoint(&self.endpoint), self.routing.clone());
+            StorageClient::new(
+                &self.env,
+                endpoint,
+                routing,
+                self.client,
+                self.options.clone(),
+            )
+        };
+        clients.get(make).map_or(self, |it| &it.shared)
+    }
+
     fn user(&self) -> u32 {
         Requester::user().unwrap_or(self.user)
     }

@@ -265,7 +265,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 33] = [
     (
         "ring_threads",
         Some("a number"),
-        "threads for small reads and for rings that read, up to 64 (one for each processor, up to 8; more on large hosts)",
+        "threads for small reads and for rings, up to 64 (one for each processor, up to 8; more on large hosts)",
     ),
     ("defaults", None, "accepted"),
 ];

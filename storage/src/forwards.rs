@@ -69,6 +69,25 @@ pub(crate) struct Outgoing {
     pub(crate) request: ForwardRequest,
     pub(crate) payload: Option<SharedBuf>,
     pub(crate) until: Instant,
+    pub(crate) arrival: Arrived,
+}
+
+/// How a change has come to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrived {
+    /// It has no reason to wait for others, and so needs no task that collects them.
+    Alone,
+    /// Others are probably about to be forwarded too.
+    InBatch,
+}
+
+/// Counts a request to a node as under way.
+struct UnderWay<'a>(&'a Forwards, NodeId);
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        self.0.lanes.lock().end(self.1);
+    }
 }
 
 /// A change that waits for its request.
@@ -122,10 +141,15 @@ impl Forwards {
         if outgoing.bytes() > SMALL_MAX || stored_namespace::owns(outgoing.request.chunk.inode) {
             return pin_with(|| self.send_alone(&outgoing)).await;
         }
+        let node = outgoing.to.node;
+        if outgoing.arrival == Arrived::Alone && self.lanes.lock().begin_alone(node) {
+            let _under_way = UnderWay(self, node);
+            return pin_with(|| self.send_alone(&outgoing)).await;
+        }
         let (done, answer) = oneshot::channel();
         let _step = trace::step("storage.forward", Subject::Peer(outgoing.to.name.clone()));
         self.gather(
-            outgoing.to.node,
+            node,
             Queued {
                 outgoing,
                 trace: trace::current_id(),
@@ -141,6 +165,7 @@ impl Forwards {
             request,
             payload,
             until,
+            ..
         } = outgoing;
         let bulk = Bulk {
             sources: payload.iter().cloned().collect(),

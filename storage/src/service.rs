@@ -26,6 +26,7 @@ use types::{
 
 use crate::{
     background::resync,
+    forwards::Arrived,
     node::Node,
     serve::{
         confirm, file_chunks, gone,
@@ -101,7 +102,7 @@ fn neighbour_routes(node: &Arc<Node>) -> Router<Arc<Node>> {
             Ok(())
         })
         .on::<ForwardUpdate, _>(async |node, request, incoming| {
-            forwarded(&node, request, &incoming).await
+            forwarded(&node, request, &incoming, Arrived::Alone).await
         })
         .on::<ForwardAll, _>(all_forwarded)
         .on::<ConfirmVersions, _>(async |node, request, incoming| {
@@ -144,6 +145,10 @@ async fn update_chunks(
     incoming: Arc<Incoming>,
 ) -> Result<UpdateReply, Status> {
     check_batch(request.updates.len())?;
+    let arrival = match request.updates.len() {
+        1 => Arrived::Alone,
+        _ => Arrived::InBatch,
+    };
     let (node, incoming) = (&*node, &*incoming);
     let update = |mut item: UpdateItem| async move {
         incoming.check_client(item.tag.client)?;
@@ -168,9 +173,13 @@ async fn update_chunks(
             incoming.sharer()
         };
         let age_s = incoming.caller.fields.age_s;
-        let age = (age_s > 0).then(|| std::time::Duration::from_secs(age_s.into()));
-        let mut done =
-            serve_write::update(node, item, payload, sharer, age, incoming.deadline).await?;
+        let terms = serve_write::Terms {
+            sharer,
+            arrival,
+            age: (age_s > 0).then(|| std::time::Duration::from_secs(age_s.into())),
+            deadline: incoming.deadline,
+        };
+        let mut done = serve_write::update(node, item, payload, terms).await?;
         // A client that may only write could compute the content from the checksums before and
         // after its writes.
         if incoming.limited().is_some() {
@@ -192,11 +201,12 @@ async fn forwarded(
     node: &Node,
     request: ForwardRequest,
     incoming: &Incoming,
+    arrival: Arrived,
 ) -> Result<ForwardReply, Status> {
     let (chain, version) = (request.chain, request.chain_version);
     neighbours::check(node, incoming, chain, version, Sender::Predecessor).await?;
     let payload = pull(incoming, request.payload)?;
-    serve_forwarded::forward(node, request, payload, incoming.deadline).await
+    serve_forwarded::forward(node, request, payload, arrival, incoming.deadline).await
 }
 
 /// Runs the changes of a predecessor in the same way as the updates of a client.
@@ -207,9 +217,10 @@ async fn all_forwarded(
 ) -> Result<ForwardAllReply, Status> {
     check_batch(requests.len())?;
     let (node, incoming) = (&*node, &*incoming);
+    let change = |request| forwarded(node, request, incoming, Arrived::InBatch);
     let changes = requests
         .into_iter()
-        .map(|request| part("storage.forward_all", || forwarded(node, request, incoming)));
+        .map(|request| part("storage.forward_all", || change(request)));
     let tell = |(parts, results)| async move {
         parts::note(
             incoming

@@ -15,7 +15,7 @@
 //! keep an entry in the tables of the replicas.
 //!
 //! At most `CHANNELS_MAX` channels are in use at a time. A resting channel is not in use:
-//! meanwhile, other updates use further ids, so they need not wait after an outage. If all 65,536
+//! meanwhile, other updates use further ids, so they need not wait after an outage. If all
 //! ids are in use or rest, the channel that has rested the longest is used early. This is safe as
 //! well, because the argument does not depend on the resting time.
 //!
@@ -23,16 +23,20 @@
 //! not take them all, a chain gets another channel only while it uses fewer than are free. An
 //! unavailable chain leaves half of the channels to the others. If n of them take channels at the
 //! same time, each gets 1/(n+1), and as much is left. Updates wait in one queue for each chain.
+//!
+//! Each I/O thread has a few channels of its own, with other ids, so that these threads usually
+//! share no lock (protocol BA9). An update never waits for one of those.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     ops::RangeInclusive,
+    sync::atomic::{AtomicU16, Ordering},
     time::Duration,
 };
 
 use common::{
-    env::{Env, Instant},
+    env::{Env, IO_THREADS_MAX, Instant, PerThread},
     sync::Mutex,
 };
 use discovery::OPERATION_LIMIT;
@@ -47,6 +51,13 @@ use crate::metrics;
 /// The updates of a client that are under way at a time. Each uses a channel, whose last result the
 /// servers remember.
 pub(crate) const CHANNELS_MAX: usize = 1024;
+/// So many more are for each I/O thread.
+const OF_THREAD_MAX: usize = 128;
+/// The ids from this one on are divided among the I/O threads.
+const FIRST_OF_THREADS: u16 = 1 << 15;
+const IDS_OF_THREAD: u16 = 512;
+const _: () = assert!(IO_THREADS_MAX * IDS_OF_THREAD as usize == 1 << 15);
+
 /// How long a channel rests. No server continues an update after the time limit of its operation.
 const REST: Duration = OPERATION_LIMIT.saturating_mul(2);
 
@@ -54,6 +65,9 @@ const REST: Duration = OPERATION_LIMIT.saturating_mul(2);
 pub(crate) struct ChannelPool {
     env: Env,
     channels: Mutex<Channels>,
+    of_threads: PerThread<Mutex<Channels>>,
+    /// The first id of the next I/O thread.
+    next_range: AtomicU16,
 }
 
 /// Which channels are used, and which updates wait for one.
@@ -114,26 +128,36 @@ impl ChannelPool {
     }
 
     fn with_limit(env: &Env, limit: usize) -> Self {
-        let channels = Channels {
-            limit,
-            idle: Vec::new(),
-            resting: VecDeque::new(),
-            fresh: 0..=u16::MAX,
-            used: 0,
-            chains: BTreeMap::new(),
-            queue: BTreeSet::new(),
-            next_ticket: 0,
-        };
         Self {
             env: env.clone(),
-            channels: Mutex::new(channels),
+            channels: Channels::new(limit, 0..=FIRST_OF_THREADS - 1),
+            of_threads: PerThread::default(),
+            next_range: AtomicU16::new(FIRST_OF_THREADS),
         }
+    }
+
+    fn of_thread(&self) -> Option<&Mutex<Channels>> {
+        self.of_threads.get(|| {
+            let first = self.next_range.fetch_add(IDS_OF_THREAD, Ordering::Relaxed);
+            Channels::new(OF_THREAD_MAX, first..=first + (IDS_OF_THREAD - 1))
+        })
     }
 
     /// Takes a channel for one update of a chunk on `chain`. Waits while the chain uses as many as
     /// are free.
     pub(crate) async fn take(&self, chain: Option<ChainId>) -> HeldChannel<'_> {
-        let now = self.env.now();
+        let (env, now) = (&self.env, self.env.now());
+        let held = |channels, channel| HeldChannel {
+            env,
+            channels,
+            chain,
+            channel: Some(channel),
+        };
+        if let Some(own) = self.of_thread()
+            && let Some(channel) = own.lock().try_take(chain, now)
+        {
+            return held(own, channel);
+        }
         let taken = self.channels.lock().take(chain, now);
         let channel = match taken {
             Ok(channel) => channel,
@@ -148,15 +172,33 @@ impl ChannelPool {
                 granted.expect("the queue keeps the sender until it has sent a channel")
             }
         };
-        HeldChannel {
-            pool: self,
-            chain,
-            channel: Some(channel),
-        }
+        held(&self.channels, channel)
     }
 }
 
 impl Channels {
+    fn new(limit: usize, fresh: RangeInclusive<u16>) -> Mutex<Self> {
+        Mutex::new(Self {
+            limit,
+            idle: Vec::new(),
+            resting: VecDeque::new(),
+            fresh,
+            used: 0,
+            chains: BTreeMap::new(),
+            queue: BTreeSet::new(),
+            next_ticket: 0,
+        })
+    }
+
+    /// Takes a channel if the chain may have one more. It may not if others of its updates wait.
+    fn try_take(&mut self, chain: Option<ChainId>, now: Instant) -> Option<Channel> {
+        let used = self.chains.get(&chain).map_or(0, |share| share.used);
+        self.admits(used).then(|| {
+            self.change(chain, |share| share.used += 1);
+            self.unused(now)
+        })
+    }
+
     /// Whether a chain that uses `used` channels may have one more.
     fn admits(&self, used: usize) -> bool {
         used < self.limit - self.used
@@ -168,10 +210,8 @@ impl Channels {
         chain: Option<ChainId>,
         now: Instant,
     ) -> Result<Channel, (u64, oneshot::Receiver<Channel>)> {
-        // If other updates of the chain wait, it is not admitted either.
-        if self.admits(self.chains.get(&chain).map_or(0, |share| share.used)) {
-            self.change(chain, |share| share.used += 1);
-            return Ok(self.unused(now));
+        if let Some(channel) = self.try_take(chain, now) {
+            return Ok(channel);
         }
         let (sender, granted) = oneshot::channel();
         let ticket = self.next_ticket;
@@ -273,7 +313,8 @@ impl Drop for Waiter<'_> {
 
 /// A channel that one update holds. Dropping it without `finish` means that the outcome is unknown.
 pub(crate) struct HeldChannel<'a> {
-    pool: &'a ChannelPool,
+    env: &'a Env,
+    channels: &'a Mutex<Channels>,
     chain: Option<ChainId>,
     channel: Option<Channel>,
 }
@@ -295,8 +336,8 @@ impl HeldChannel<'_> {
     /// Returns the channel, because the outcome of the update is known.
     pub(crate) fn finish(mut self) {
         if let Some(channel) = self.channel.take() {
-            let now = self.pool.env.now();
-            let mut channels = self.pool.channels.lock();
+            let now = self.env.now();
+            let mut channels = self.channels.lock();
             channels.idle.push(channel.after());
             channels.release(self.chain, now);
         }
@@ -321,8 +362,8 @@ impl Drop for HeldChannel<'_> {
                 channel = channel.id.0,
                 "the channel rests: the outcome of its update is unknown"
             );
-            let now = self.pool.env.now();
-            let mut channels = self.pool.channels.lock();
+            let now = self.env.now();
+            let mut channels = self.channels.lock();
             channels.resting.push_back((now, channel.after()));
             channels.release(self.chain, now);
         }

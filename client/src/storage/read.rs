@@ -217,7 +217,7 @@ impl StorageClient {
 
     fn begin(&self, parts: Parts) -> Call {
         Call::begin(
-            self.for_reads().clone(),
+            self.shared.for_reads().clone(),
             parts,
             self.deadline(),
             self.shared.user(),

@@ -21,7 +21,7 @@ use types::{
 };
 
 /// Requests up to this size have connections of their own, and need no room in the window.
-const SMALL_BYTES: usize = 64 << 10;
+pub(super) const SMALL_BYTES: usize = 64 << 10;
 const WINDOW_MIN: usize = 2 << 20;
 const WINDOW_FIRST: usize = 4 << 20;
 /// How long a request should take.

@@ -28,7 +28,11 @@ use types::{
     timeouts::{SEND_LIMIT, UPDATE_ATTEMPT_LIMIT},
 };
 
-use crate::{requester::Requester, storage::Shared, stripe};
+use crate::{
+    requester::Requester,
+    storage::{Shared, window::SMALL_BYTES},
+    stripe,
+};
 
 /// A change of one chunk, the same in every retry.
 pub(super) struct Job<'a> {
@@ -307,7 +311,11 @@ impl Shared {
             trace: trace::current_id(),
             done,
         };
-        self.gather(node, entry);
+        if entry.bytes() <= SMALL_BYTES {
+            self.for_small_updates().gather(node, entry);
+        } else {
+            self.gather(node, entry);
+        }
         result
             .await
             .unwrap_or_else(|_| Err(NotDone::Unknown(given_up())))
@@ -393,8 +401,13 @@ impl Shared {
             }
             Err(status) => Err(status.refused()),
         };
-        let status = called.err().unwrap_or_else(|| too_few_results(count));
-        waiting.tell_rest(|| Err(NotDone::failed(status.clone())));
+        let status = || {
+            called
+                .clone()
+                .err()
+                .unwrap_or_else(|| too_few_results(count))
+        };
+        waiting.tell_rest(|| Err(NotDone::failed(status())));
     }
 }
 

@@ -27,7 +27,7 @@ const BYTES_MAX: u32 = 32 << 10;
 /// How long a batch waits.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// On each I/O thread, the small reads of each tenant that has any.
+/// On each I/O thread, the small reads of each tenant.
 pub(super) struct SmallReads {
     queues: PerThread<Queues>,
     /// The most that one tenant has in the batches of one thread.
@@ -61,12 +61,8 @@ impl SmallReads {
     }
 
     fn end(&self, tenant: Tenant, count: usize) {
-        let mut queues = self.queues().lock();
-        if let Some(queue) = queues.get_mut(&tenant) {
+        if let Some(queue) = self.queues().lock().get_mut(&tenant) {
             queue.count -= count;
-            if queue.count == 0 {
-                queues.remove(&tenant);
-            }
         }
     }
 }
@@ -107,6 +103,10 @@ impl Adapter {
         core.cache.reads(range.handle, self.inode(header.inode));
         let tenant = self.tenant(header);
         let mut queues = self.small_reads.queues().lock();
+        if !queues.contains_key(&tenant) {
+            // Idle tenants stay until another one comes.
+            queues.retain(|_, queue| queue.count > 0);
+        }
         let queue = queues.entry(tenant).or_default();
         if queue.count >= self.small_reads.count_max {
             drop(queues);

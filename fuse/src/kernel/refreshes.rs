@@ -2,19 +2,20 @@
 //! about the same time share a notification of the kernel.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::hash_map::Entry,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use common::sync::Mutex;
+use common::sync::{Mutex, Sharded};
+use rustc_hash::FxHashMap;
 use types::id::InodeId;
 
 /// The files that are being refreshed.
 #[derive(Debug, Default)]
-pub(crate) struct Refreshes(Mutex<HashMap<InodeId, Arc<Refresh>>>);
+pub(crate) struct Refreshes(Sharded<Mutex<FxHashMap<InodeId, Arc<Refresh>>>>);
 
 #[derive(Debug, Default)]
 struct Refresh {
@@ -28,7 +29,8 @@ impl Refreshes {
     /// Returns when a refresh of the file has ended that began after this call. `refresh` is run if
     /// no other call has done so.
     pub(crate) async fn share(&self, inode: InodeId, refresh: impl Future<Output = ()>) {
-        let known = self.0.lock().entry(inode).or_default().clone();
+        let shard = self.0.of(inode.0);
+        let known = shard.lock().entry(inode).or_default().clone();
         let number = known.ended.fetch_add(1, Ordering::SeqCst) + 1;
         let mut covered = known.covered.lock().await;
         if *covered < number {
@@ -38,7 +40,7 @@ impl Refreshes {
         }
         drop(covered);
         drop(known);
-        let mut all = self.0.lock();
+        let mut all = shard.lock();
         if let Entry::Occupied(known) = all.entry(inode)
             && Arc::strong_count(known.get()) == 1
         {
@@ -69,6 +71,6 @@ mod tests {
         assert_eq!(count.load(Ordering::Relaxed), 2);
         refreshes.share(file, refresh()).await;
         assert_eq!(count.load(Ordering::Relaxed), 3);
-        assert!(refreshes.0.lock().is_empty());
+        assert!(refreshes.0.all().all(|it| it.lock().is_empty()));
     }
 }

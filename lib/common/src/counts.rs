@@ -26,10 +26,12 @@ struct Shard([AtomicU64; 2]);
 static COUNTS: [Shard; SHARDS] = [const { Shard([const { AtomicU64::new(0) }; 2]) }; SHARDS];
 
 impl Count {
-    /// Not inlined, because the crate of the allocator is hardly optimised.
-    #[inline(never)]
+    /// An atomic addition would take longer than an allocation. Without one, threads that share a
+    /// shard can miss a few counts.
+    #[inline(always)]
     pub(crate) fn add(self) {
-        COUNTS[thread_number() % SHARDS].0[self as usize].fetch_add(1, Relaxed);
+        let count = &COUNTS[thread_number() % SHARDS].0[self as usize];
+        count.store(count.load(Relaxed).wrapping_add(1), Relaxed);
     }
 
     pub(crate) fn total(self) -> u64 {

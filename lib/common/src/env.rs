@@ -15,6 +15,7 @@
 mod boxed;
 mod coarse_timer;
 mod first_poll;
+mod instant;
 mod io_threads;
 mod line_limit;
 mod mistake;
@@ -40,12 +41,12 @@ use std::{
 use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
-pub use tokio::time::Instant;
 
 use self::timeout::Limit;
 pub use self::{
     boxed::pin_with,
-    io_threads::{IoThreads, PerThread, is_io_thread},
+    instant::Instant,
+    io_threads::{IO_THREADS_MAX, IoThreads, PerThread, is_io_thread},
     line_limit::{LineDecision, LineLimit},
     mistake::Mistake,
     polling::Polling,
@@ -312,7 +313,6 @@ impl Env {
     /// Monotonic time.
     #[inline]
     pub fn now(&self) -> Instant {
-        Count::ClockReadings.add();
         let now = Instant::now();
         self.drift.map_or(now, |drift| drift.local(now))
     }
@@ -330,13 +330,11 @@ impl Env {
 
     /// Wall-clock time, for display.
     pub fn wall(&self) -> WallTime {
-        Count::ClockReadings.add();
-        let since_epoch = match self.shared.wall {
-            WallClock::System => std::time::SystemTime::now()
-                .duration_since(std::time::UNIX_EPOCH)
-                .unwrap_or_default(),
-            WallClock::Simulated { start } => SIMULATED_EPOCH + start.elapsed(),
+        let WallClock::Simulated { start } = self.shared.wall else {
+            Count::ClockReadings.add();
+            return WallTime(instant::nanos_of(ClockId::Realtime));
         };
+        let since_epoch = SIMULATED_EPOCH + (Instant::now() - start);
         WallTime(u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX))
     }
 
@@ -351,7 +349,7 @@ impl Env {
 
     /// Sleeps until `deadline`.
     pub async fn sleep_until(&self, deadline: Instant) {
-        tokio::time::sleep_until(self.runtime_time(deadline)).await;
+        tokio::time::sleep_until(self.runtime_time(deadline).for_timer()).await;
     }
 
     /// Like `sleep_until`, for a pause that is nearly always dropped before its end. That costs

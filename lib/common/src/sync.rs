@@ -14,12 +14,14 @@ pub use parking_lot::{RecursiveRwLock, RwLockReadGuard, WaitTimeoutResult};
 
 pub(crate) use self::sharded::thread_number;
 pub use self::{
+    semaphore::{Permit, Semaphore},
     sharded::{SHARDS, Sharded},
     skippable::{Idle, Skippable, SkippableGuard},
 };
 use crate::panics;
 
 pub(crate) mod census;
+mod semaphore;
 mod sharded;
 mod skippable;
 #[cfg(test)]

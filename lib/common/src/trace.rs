@@ -12,7 +12,7 @@
 //! than the total.
 //!
 //! A request that is not slow costs a few reads of the clock, and a timer if it has to wait.
-//! Nothing is formatted for it, and the memory for its steps is reused.
+//! Nothing is formatted for it.
 
 mod watched;
 
@@ -255,6 +255,7 @@ pub enum Current {
 }
 
 /// Which request the current task works on.
+#[inline]
 pub fn current() -> Current {
     match Context::with(|context| context.id) {
         None => Current::None,
@@ -264,6 +265,7 @@ pub fn current() -> Current {
 }
 
 /// The id of the request that the current task works on.
+#[inline]
 pub fn current_id() -> Option<TraceId> {
     match current() {
         Current::Request(id) => Some(id),
@@ -316,8 +318,9 @@ pub fn ends_at(now: Instant) {
 }
 
 /// Adds a step that has ended.
+#[inline]
 pub fn add_step(name: &'static str, since: Instant, until: Instant) {
-    if until.saturating_duration_since(since) >= STEP_MIN {
+    if until >= since + STEP_MIN {
         in_watched(|watched| {
             if let Some(index) = watched.begin_step(name, Subject::None, since) {
                 watched.end_step(index, until);

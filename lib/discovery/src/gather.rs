@@ -239,6 +239,15 @@ impl<P: Entry> Gather<P> {
         (taken, lane.is_taken_care_of)
     }
 
+    /// Counts a request that its caller sends itself as under way until `end`, if no other entry
+    /// for the node waits or is under way. Returns whether that is so.
+    pub fn begin_alone(&mut self, node: NodeId) -> bool {
+        let lane = self.0.entry(node).or_default();
+        let is_idle = lane.under_way == 0 && !lane.is_taken_care_of;
+        lane.under_way += usize::from(is_idle);
+        is_idle
+    }
+
     /// A request has ended.
     pub fn end(&mut self, node: NodeId) {
         if let Some(lane) = self.0.get_mut(&node) {

@@ -2,7 +2,7 @@
 //! `BulkAccess` (the server side of its buffers), `ReplyTo`. Connections between processes send
 //! frames (`framed`). `mem` replaces them within a process, for tests and simulations.
 //!
-//! Contract of `Connection::call`: it returns by the deadline. Its future may be dropped at any
+//! Contract of `Connection::call`: its reply comes by the deadline. The call may be dropped at any
 //! time. After that, nothing writes to the buffers of the call, except a reader that is just
 //! filling one of them and therefore owns it. A destination is returned with the reply only when
 //! nothing can write to it any more. A server that accesses buffers directly may do so until it
@@ -20,7 +20,6 @@ use common::{
     shutdown::Shutdown,
     trace::TraceId,
 };
-use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use types::{
     rpc::Service,
@@ -274,12 +273,28 @@ impl RawReply {
     }
 }
 
+/// A call that has begun. It may be dropped at any time.
+pub(crate) enum Started<'a> {
+    Framed(framed::Begun<'a>),
+    Other(Soon<'a, RawReply>),
+}
+
+impl Started<'_> {
+    /// Returns by the deadline. The reply has a destination only when nothing can write to it any
+    /// more.
+    pub(crate) async fn reply(&mut self) -> RawReply {
+        match self {
+            Self::Framed(begun) => begun.reply().await,
+            Self::Other(reply) => reply.await,
+        }
+    }
+}
+
 /// The client side of a connection.
 #[async_trait]
 pub(crate) trait Connection: Send + Sync {
-    /// Sends a request and waits for its reply. Returns by the deadline. The future may be dropped
-    /// at any time. The reply returns a destination only when nothing can write to it any more.
-    fn call(&self, request: Outgoing) -> BoxFuture<'_, RawReply>;
+    /// Begins to send a request.
+    fn call(&self, request: Outgoing) -> Started<'_>;
     /// How a call can use the memory of a program. `None` if it needs a buffer.
     async fn route(&self, program: &OfProgram) -> Option<Route>;
     /// Whether another connection may use a better transport. Calls use this one until there is

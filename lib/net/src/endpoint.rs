@@ -21,7 +21,7 @@ use common::{
     env::{Env, Instant, pin_with},
     shutdown::ShutdownSignal,
     sync::Mutex,
-    trace::{self, Subject},
+    trace::{self, Current, Subject},
 };
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -40,7 +40,7 @@ use crate::{
     buf::Bulk,
     config::NetConfig,
     connection::{
-        Connection, OfProgram, Outgoing, RawReply, RawResults, Route, ServeError, Server,
+        Connection, OfProgram, Outgoing, RawReply, RawResults, Route, ServeError, Server, Started,
         Transports,
         framed::{self, Context},
     },
@@ -51,6 +51,7 @@ use crate::{
         METHOD_VERSION,
         server::{self, Handler},
     },
+    soon::Soon,
 };
 
 /// The result of a call.
@@ -176,6 +177,13 @@ impl Endpoint {
     #[must_use]
     pub fn for_one_thread(&self) -> Self {
         self.with_own_connections(Purpose::Thread, &self.0.transports)
+    }
+
+    /// Like `for_one_thread`, for the small updates of that thread. A storage node serves them on
+    /// its shared runtime, where its logs are written.
+    #[must_use]
+    pub fn for_updates_of_thread(&self) -> Self {
+        self.with_own_connections(Purpose::UpdatesOfThread, &self.0.transports)
     }
 
     /// This endpoint with connections of its own, for the thread of heartbeats. They are still sent
@@ -461,9 +469,12 @@ impl Endpoint {
         address: &'a str,
         outgoing: Outgoing,
     ) -> BoxFuture<'a, RawReply> {
+        if trace::current() != Current::None {
+            return pin_with(|| self.send(address, outgoing));
+        }
+        let request = trace::Request::new(&self.0.env, outgoing.name);
         pin_with(|| async move {
-            let name = outgoing.name;
-            trace::enter(&self.0.env, name, pin!(self.send(address, outgoing))).await
+            trace::watch(&self.0.env, request, pin!(self.send(address, outgoing))).await
         })
     }
 
@@ -481,7 +492,7 @@ impl Endpoint {
             pin_with(|| self.send_on_any_path(address, longest, outgoing)).await
         } else {
             match self.0.pool.get(&peer, longest, outgoing.deadline).await {
-                Ok(connection) => self.send_on(&*connection, outgoing).await,
+                Ok(connection) => self.send_on(&*connection, outgoing).reply().await,
                 Err(status) => RawReply::unsent(
                     status.with_detail(Detail::NotSent),
                     outgoing.bulk.destinations,
@@ -498,11 +509,20 @@ impl Endpoint {
         reply
     }
 
-    async fn send_on(&self, connection: &dyn Connection, mut outgoing: Outgoing) -> RawReply {
-        match self.route(connection, &mut outgoing).await {
-            Ok(()) => connection.call(outgoing).await,
-            Err(status) => RawReply::unsent(status, Vec::new()),
+    fn send_on<'a>(
+        &'a self,
+        connection: &'a dyn Connection,
+        mut outgoing: Outgoing,
+    ) -> Started<'a> {
+        if outgoing.program.is_empty() {
+            return connection.call(outgoing);
         }
+        Started::Other(Soon::later(async move {
+            match self.route(connection, &mut outgoing).await {
+                Ok(()) => connection.call(outgoing).reply().await,
+                Err(status) => RawReply::unsent(status, Vec::new()),
+            }
+        }))
     }
 
     /// Replaces the memory of a program by buffers, unless the connection can use all of it.
@@ -511,9 +531,6 @@ impl Endpoint {
         connection: &dyn Connection,
         outgoing: &mut Outgoing,
     ) -> Result<(), Status> {
-        if outgoing.program.is_empty() {
-            return Ok(());
-        }
         let routing = async {
             for program in &mut outgoing.program {
                 program.route = connection.route(program).await?;

@@ -43,6 +43,7 @@ use crate::{
     },
     frame::Lane,
     protection::Protection,
+    soon::Soon,
 };
 
 type Attempt = watch::Receiver<Option<Result<Arc<dyn Connection>, Status>>>;
@@ -75,6 +76,8 @@ pub(crate) enum Purpose {
     Shared,
     /// The calls of one thread.
     Thread,
+    /// The updates of one thread, which a server treats like the calls of all threads.
+    UpdatesOfThread,
     /// The calls of the thread of heartbeats. A silent connection is used until there is another
     /// one (protocol M10).
     Heartbeats,
@@ -131,13 +134,12 @@ impl Pool {
     ///
     /// # Errors
     /// Unreachable when the peer cannot be connected; DeadlineExceeded when that takes too long.
-    pub(crate) async fn get(
-        &self,
-        peer: &Arc<Peer>,
+    pub(crate) fn get<'a>(
+        &'a self,
+        peer: &'a Arc<Peer>,
         longest: usize,
         deadline: Instant,
-    ) -> Result<Arc<dyn Connection>, Status> {
-        let address = &peer.name;
+    ) -> Soon<'a, Result<Arc<dyn Connection>, Status>> {
         let index = if longest <= self.shared.config.bulk_threshold_bytes as usize
             || peer.slots.len() == 1
         {
@@ -145,11 +147,19 @@ impl Pool {
         } else {
             1 + peer.next_bulk.fetch_add(1, Ordering::Relaxed) % (peer.slots.len() - 1)
         };
-        let mut attempt = match self.shared.look(peer, index) {
-            SlotAnswer::Open(connection) => return Ok(connection),
-            SlotAnswer::Failed(status) => return Err(status),
-            SlotAnswer::Wait(attempt) => attempt,
-        };
+        match self.shared.look(peer, index) {
+            SlotAnswer::Open(connection) => Soon::now(Ok(connection)),
+            SlotAnswer::Failed(status) => Soon::now(Err(status)),
+            SlotAnswer::Wait(attempt) => Soon::later(self.wait(&peer.name, attempt, deadline)),
+        }
+    }
+
+    async fn wait(
+        &self,
+        address: &str,
+        mut attempt: Attempt,
+        deadline: Instant,
+    ) -> Result<Arc<dyn Connection>, Status> {
         let done = attempt.wait_for(Option::is_some);
         let result = match self.shared.env.timeout_at(deadline, done).await {
             Ok(Ok(result)) => result.clone(),
@@ -231,7 +241,7 @@ impl ConnectOptions {
     /// The traffic of a slot.
     fn lane(&self, index: usize) -> Lane {
         match (index, self.purpose) {
-            (0, Purpose::Shared) => Lane::Calls,
+            (0, Purpose::Shared | Purpose::UpdatesOfThread) => Lane::Calls,
             (0, Purpose::Thread | Purpose::Heartbeats) => Lane::Thread,
             _ => Lane::Bulk,
         }
@@ -239,9 +249,9 @@ impl ConnectOptions {
 
     /// The tasks of a connection run where it was made.
     fn spawn(&self, connecting: impl Future<Output = ()> + Send + 'static) {
-        drop(match self.lane(0) {
-            Lane::Thread => self.env.spawn_here("connect", connecting),
-            Lane::Calls | Lane::Bulk => self.env.spawn("connect", connecting),
+        drop(match self.purpose {
+            Purpose::Shared => self.env.spawn("connect", connecting),
+            _ => self.env.spawn_here("connect", connecting),
         });
     }
 

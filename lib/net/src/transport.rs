@@ -22,7 +22,6 @@ use common::{
     env::Env,
 };
 use futures::future::BoxFuture;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{buf::RemoteBuf, frame::Position};
 
@@ -208,7 +207,7 @@ pub struct PushPermit {
 }
 
 /// The permits of all limits that some memory counts against.
-pub(crate) type Permits = [Option<OwnedSemaphorePermit>; 3];
+pub(crate) type Permits = [Option<common::sync::Permit>; 3];
 
 impl PushPermit {
     pub(crate) fn new(_held: Permits) -> Self {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv::{KeyRange, RangeOptions, ReadMode, Transaction};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use types::{
@@ -36,8 +37,8 @@ struct Answer {
     /// Nanoseconds since 1970.
     stored_ns: u64,
     method: u16,
-    /// The encoded response.
-    response: Vec<u8>,
+    /// The encoded response. A vector would have the same encoding, made byte by byte.
+    response: Bytes,
 }
 
 impl Versioned for Answer {
@@ -86,7 +87,7 @@ pub async fn replay(
             reason: "the request id was used for another method",
         });
     }
-    Ok(Some(answer.response))
+    Ok(Some(answer.response.into()))
 }
 
 /// Checks that a request without a stored result may run (protocol HM3, HM6).
@@ -164,7 +165,7 @@ fn store(
         request: caller.request,
         stored_ns,
         method,
-        response,
+        response: response.into(),
     };
     txn.set(&key_of(caller), &codec::encode(&answer));
 }

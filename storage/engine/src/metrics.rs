@@ -8,7 +8,9 @@ const CHECKSUM_LOADS: &str = "penstock_storage_checksum_loads_total";
 const FILE_OPENS: &str = "penstock_storage_file_opens_total";
 
 pub(crate) fn loaded_checksums(count: usize) {
-    metrics::counter!(CHECKSUM_LOADS).increment(count as u64);
+    static LOADS: std::sync::LazyLock<metrics::Counter> =
+        std::sync::LazyLock::new(|| metrics::counter!(CHECKSUM_LOADS));
+    LOADS.increment(count as u64);
 }
 
 pub(crate) fn opened_file() {

@@ -25,6 +25,7 @@ use types::{
 
 use super::{repair, shards::GroupMember};
 use crate::{
+    forwards::Arrived,
     metrics,
     node::{Damage, Node},
     replica::{role::Standing, sync::FIRST_CHUNK, version::size_class},
@@ -235,6 +236,7 @@ impl Pass<'_> {
         // A target to which the member is moving needs it too.
         let new = NewVersion {
             sharer: Sharer::Background,
+            arrival: Arrived::InBatch,
             chunk,
             chunk_size: size_class(length),
             change: Change::Replace { length },

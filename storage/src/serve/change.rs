@@ -19,6 +19,7 @@ use super::{
     gone,
 };
 use crate::{
+    forwards::Arrived,
     metrics,
     node::Node,
     replica::{
@@ -73,6 +74,7 @@ pub(crate) async fn settle(
     metrics::settled();
     let new = NewVersion {
         sharer: Sharer::Background,
+        arrival: Arrived::InBatch,
         chunk: meta.id,
         chunk_size: size_class(pending.length),
         change: if pending.exists {

@@ -25,7 +25,7 @@ use types::{
 };
 
 use crate::{
-    forwards::Outgoing,
+    forwards::{Arrived, Outgoing},
     metrics,
     node::Node,
     replica::forward::{Attempt, ChainPosition, Forward, Forwarded, Next, Then},
@@ -41,6 +41,7 @@ const WATCHED_AFTER: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(crate) struct NewVersion {
     pub(crate) sharer: Sharer,
+    pub(crate) arrival: Arrived,
     pub(crate) chunk: ChunkId,
     pub(crate) chunk_size: u32,
     pub(crate) change: Change,
@@ -209,6 +210,7 @@ impl<'a> Forwarder<'a> {
             request,
             payload,
             until: self.deadline,
+            arrival: new.arrival,
         })
     }
 

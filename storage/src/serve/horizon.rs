@@ -14,6 +14,7 @@ use types::{
 };
 
 use crate::{
+    forwards::Arrived,
     node::Node,
     replica::{horizon::Horizon, role::Standing},
     serve::{change, forwarder::NewVersion, gone},
@@ -127,6 +128,7 @@ async fn commit(
     );
     let new = NewVersion {
         sharer: Sharer::Urgent,
+        arrival: Arrived::InBatch,
         chunk: ChunkId::HORIZON,
         chunk_size: CHUNK_SIZE_MIN,
         change: Change::Replace {

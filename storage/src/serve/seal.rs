@@ -18,6 +18,7 @@ use types::{
 
 use super::{change, file_chunks::as_head, forwarder::NewVersion, gone};
 use crate::{
+    forwards::Arrived,
     node::Node,
     replica::{role::Standing, sync::next_page},
     target::{LockedChunk, Target},
@@ -96,6 +97,7 @@ impl Sealing<'_> {
         self.check_head()?;
         let new = NewVersion {
             sharer: Sharer::Urgent,
+            arrival: Arrived::InBatch,
             chunk,
             chunk_size: CHUNK_SIZE_MIN,
             change: Change::Update(Update::Remove),

@@ -13,6 +13,7 @@ use types::{
 
 use super::{change, forwarder::NewVersion, gone, serve_write::check_payload};
 use crate::{
+    forwards::Arrived,
     node::Node,
     replica::{
         follow::{Follow, on_forward, reply},
@@ -35,6 +36,7 @@ pub(crate) async fn forward(
     node: &Node,
     request: ForwardRequest,
     payload: Option<SharedBuf>,
+    arrival: Arrived,
     deadline: Instant,
 ) -> Result<ForwardReply, Status> {
     check_shape(&request, payload.as_ref())?;
@@ -100,6 +102,7 @@ pub(crate) async fn forward(
     };
     let new = NewVersion {
         sharer: request.sharer,
+        arrival,
         chunk: request.chunk,
         chunk_size: request.chunk_size,
         change,

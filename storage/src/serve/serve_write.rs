@@ -20,6 +20,7 @@ use types::{
 
 use super::{change, forwarder::NewVersion, gone, scatter};
 use crate::{
+    forwards::Arrived,
     metrics,
     node::Node,
     replica::{
@@ -30,8 +31,17 @@ use crate::{
     target::Target,
 };
 
+/// What the request of an update says about it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    pub(crate) sharer: Sharer,
+    pub(crate) arrival: Arrived,
+    /// For a retry, the age of its first attempt that may have run.
+    pub(crate) age: Option<Duration>,
+    pub(crate) deadline: Instant,
+}
+
 /// Runs one update of a client. Returns when it is durable and committed on every serving replica.
-/// A retry has the `age` of its first attempt that may have run.
 ///
 /// # Errors
 /// `Status::outcome` says whether the update may have run. If so, a retry with the same tag finds
@@ -40,11 +50,9 @@ pub(crate) async fn update(
     node: &Node,
     item: UpdateItem,
     payload: Option<SharedBuf>,
-    sharer: Sharer,
-    age: Option<Duration>,
-    deadline: Instant,
+    terms: Terms,
 ) -> Result<UpdateDone, Status> {
-    let result = admit(node, item, payload, sharer, age, deadline).await;
+    let result = admit(node, item, payload, terms).await;
     metrics::updated(result.as_ref().err().map(|status| status.code));
     result
 }
@@ -53,10 +61,9 @@ async fn admit(
     node: &Node,
     mut item: UpdateItem,
     payload: Option<SharedBuf>,
-    sharer: Sharer,
-    age: Option<Duration>,
-    deadline: Instant,
+    terms: Terms,
 ) -> Result<UpdateDone, Status> {
+    let (sharer, deadline) = (terms.sharer, terms.deadline);
     if node.env.makes_mistake(Mistake::ForgetChannels) {
         item.tag.client = ClientId(node.env.random_u128());
     }
@@ -82,7 +89,7 @@ async fn admit(
         .forward_budget
         .take(view.behind(target.id), bytes, sharer)?;
     let (tag, chunk) = (item.tag, item.chunk);
-    match begin(&target, &item, age, now)? {
+    match begin(&target, &item, terms.age, now)? {
         Arrival::Answer(done) => return Ok(done),
         Arrival::Refused(status) => return Err(status),
         Arrival::Busy => {
@@ -112,7 +119,7 @@ async fn admit(
         chunk,
         done: None,
     };
-    let done = run(node, &target, &item, payload, sharer, deadline).await;
+    let done = run(node, &target, &item, payload, terms).await;
     let done = done.inspect_err(|status| {
         if status.is_final_refusal() {
             target.dedup.lock().refuse(tag, status.clone());
@@ -165,9 +172,13 @@ pub(super) async fn remove(
         guard: Guard::None,
         capability: None,
     };
-    run(node, target, &item, None, Sharer::Background, deadline)
-        .await
-        .map(drop)
+    let terms = Terms {
+        sharer: Sharer::Background,
+        arrival: Arrived::InBatch,
+        age: None,
+        deadline,
+    };
+    run(node, target, &item, None, terms).await.map(drop)
 }
 
 /// Rejects writes to the chunk index that holds a layer's seal. Sealed layers are checked after
@@ -191,9 +202,9 @@ async fn run(
     target: &Target,
     item: &UpdateItem,
     payload: Option<Hashed>,
-    sharer: Sharer,
-    deadline: Instant,
+    terms: Terms,
 ) -> Result<UpdateDone, Status> {
+    let deadline = terms.deadline;
     let _locked = target.lock_chunk(&node.env, item.chunk, deadline).await?;
     let marker = match item.update {
         // It may run whether the file is gone or not.
@@ -227,7 +238,8 @@ async fn run(
         };
     };
     let mut new = NewVersion {
-        sharer,
+        sharer: terms.sharer,
+        arrival: terms.arrival,
         chunk: item.chunk,
         chunk_size: item.chunk_size,
         change: Change::Update(item.update),

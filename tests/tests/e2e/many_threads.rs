@@ -1,5 +1,6 @@
-//! Opens and small reads of different files share no lock in the mount, so that it can use many
-//! processors (protocol BA9). This counts how often each lock is taken.
+//! Opens, small reads and the small writes of rings share no lock in the mount if their files
+//! differ, so that it can use many processors (protocol BA9). This counts how often each lock is
+//! taken.
 
 use std::{
     collections::BTreeMap,
@@ -82,7 +83,7 @@ fn read_past_the_cache(path: &Path, flags: OFlags) {
 }
 
 #[test]
-fn opens_and_small_reads_of_different_files_share_no_lock() {
+fn opens_and_small_ios_of_different_files_share_no_lock() {
     let cluster = Cluster::up(&["--storage", "1"]);
     for program in 0..PROGRAMS {
         let dir = cluster.mount().join(program.to_string());
@@ -110,10 +111,20 @@ fn opens_and_small_reads_of_different_files_share_no_lock() {
             assert_eq!(ring.read(&file, 0, CONTENT.len()).as_deref(), Ok(CONTENT));
         }
     };
+    let write_ring = |program: usize| {
+        let file = File::options().write(true).open(counting.path(program, 1));
+        let (ring, file) = (&rings[program], file.expect("it exists"));
+        let registered = ring.register(&file);
+        for _ in 0..ROUNDS {
+            let written = ring.write(&registered, 0, CONTENT);
+            assert_eq!(usize::try_from(written), Ok(CONTENT.len()));
+        }
+    };
     let read = |program, flags| read_past_the_cache(&counting.path(program, 0), flags);
     // All rings of one process use the two tables of its session, and its counts of usage. Other
     // processes have their own (protocol BA9.5).
     let mut of_rings = counting.shared_locks("reads of rings", read_ring);
+    of_rings.extend(counting.shared_locks("writes of rings", write_ring));
     of_rings.retain(|kind, _| {
         !kind.contains("ring_server::tables::") && !kind.contains("client::usage::")
     });

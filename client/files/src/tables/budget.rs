@@ -95,7 +95,9 @@ impl BudgetUse {
     fn change<T>(&mut self, claim: Claim, change: impl FnOnce(&mut RouteQueue) -> T) -> T {
         if !self.users.contains_key(&claim.user) {
             // Idle users stay until another one comes, so that their operations allocate nothing.
-            self.users.retain(|_, user| !user.queues.is_empty());
+            let is_used = |queue: &RouteQueue| queue.used > 0 || !queue.waiting.is_empty();
+            self.users
+                .retain(|_, user| user.queues.values().any(is_used));
         }
         let user = self.users.entry(claim.user).or_default();
         let queue = user.queues.entry(claim.route).or_default();
@@ -104,9 +106,6 @@ impl BudgetUse {
         user.used = user.used + queue.used - used;
         self.used = self.used + queue.used - used;
         self.waiting = self.waiting + queue.waiting.len() - waiting;
-        if queue.used == 0 && queue.waiting.is_empty() {
-            user.queues.remove(&claim.route);
-        }
         result
     }
 
@@ -258,7 +257,9 @@ impl Portion {
     pub fn give_back(&mut self, amount: usize) {
         let amount = amount.min(self.1.amount);
         self.1.amount -= amount;
-        self.0.change(self.1, |queue| queue.used -= amount);
+        if amount > 0 {
+            self.0.change(self.1, |queue| queue.used -= amount);
+        }
     }
 }
 

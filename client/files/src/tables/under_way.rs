@@ -36,7 +36,7 @@ type Key = (Work, InodeId, u64);
 pub(crate) struct UnderWay {
     /// By inode.
     shards: Sharded<Skippable<Table>>,
-    ended: Notify,
+    ended: Sharded<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl Drop for WorkGuard {
     fn drop(&mut self) {
         let was_running = self.0.shards.of(self.1.1.0).lock().running.remove(&self.1);
         assert!(was_running, "only its guard ends a piece of work");
-        self.0.ended.notify_waiters();
+        self.0.ended.of(self.1.1.0).notify_waiters();
     }
 }
 
@@ -108,7 +108,7 @@ impl UnderWay {
 
     async fn until_ended(&self, keys: RangeInclusive<Key>) {
         loop {
-            let ended = self.ended.notified();
+            let ended = self.ended.of(keys.start().1.0).notified();
             if !self.has_any(keys.clone()) {
                 return;
             }

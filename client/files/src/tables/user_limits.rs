@@ -188,12 +188,17 @@ fn pages(bytes: usize, max: usize) -> u32 {
     u32::try_from(pages).expect("the limits have fewer pages than a u32 counts")
 }
 
+/// See `UserPermits::of_threads`.
+const OF_THREAD_MAX: usize = 4;
+
 /// The same number of permits for each user. A user without free permits waits, and other users do
 /// not.
 #[derive(Debug)]
 pub struct UserPermits {
     max: usize,
     users: Mutex<BTreeMap<Tenant, Arc<Semaphore>>>,
+    /// A few more for each I/O thread, for which no user waits (protocol BA9).
+    of_threads: PerThread<Arc<Semaphore>>,
 }
 
 impl UserPermits {
@@ -202,12 +207,19 @@ impl UserPermits {
         Self {
             max,
             users: Mutex::default(),
+            of_threads: PerThread::default(),
         }
     }
 
     /// Waits for a permit.
     pub async fn acquire(&self, user: Tenant) -> Permit {
-        Permit::of(self.of(user), 1).await
+        let own = self
+            .of_threads
+            .get(|| Arc::new(Semaphore::new(OF_THREAD_MAX)));
+        match own.and_then(|it| it.clone().try_acquire_owned().ok()) {
+            Some(_held) => Permit { _held },
+            None => Permit::of(self.of(user), 1).await,
+        }
     }
 
     fn of(&self, user: Tenant) -> Arc<Semaphore> {

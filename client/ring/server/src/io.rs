@@ -236,6 +236,12 @@ impl SingleIo {
 
     async fn perform_large(self) -> Result<Done, Failure> {
         let (mut next, mut end) = (0, self.io.length);
+        // A set wakes its task once more, and with it another thread.
+        if self.end_of_piece(0) == end {
+            let done = self.run_piece(0..end).await;
+            self.refresh_page_cache().await;
+            return done;
+        }
         let mut failure: Option<(u64, Failure)> = None;
         let (mut running, mut unverified) = (FuturesUnordered::new(), BTreeMap::new());
         loop {

@@ -94,12 +94,8 @@ type Ios = Running<BoxFuture<'static, ()>>;
 type Patience = Option<BoxFuture<'static, ()>>;
 
 impl RingTask {
-    /// Runs a ring that reads on an I/O thread (protocol BA5). Writes wait for disks and for other
-    /// tasks, so they would gain nothing there.
+    /// Runs a ring on an I/O thread (protocol BA5).
     pub(crate) async fn serve(mut self, ended: ShutdownSignal) {
-        if self.kind.direction == Direction::Write {
-            return self.run(ended).await;
-        }
         let threads = self.shared.threads.clone();
         let moved = async move {
             self.queue.move_here();

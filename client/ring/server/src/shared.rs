@@ -30,7 +30,7 @@ type Sessions = BTreeMap<[u8; 16], (Tenant, Arc<Tables>)>;
 pub(crate) struct RingSessions {
     pub(crate) files: FileSystem,
     pub(crate) polling: Polling,
-    /// For the rings that read.
+    /// Each ring runs on one of them.
     pub(crate) threads: IoThreads,
     /// The memory for the data of I/Os.
     pub(crate) budget: ThreadBudgets,

@@ -13,7 +13,7 @@
 use std::{
     alloc::{GlobalAlloc, Layout, System, handle_alloc_error},
     any::Any,
-    collections::{BTreeMap, btree_map::Entry},
+    cmp::Reverse,
     ptr::NonNull,
     sync::{
         Arc,
@@ -228,20 +228,17 @@ pub(super) struct Extent {
 /// The free extents of a slab, at least one.
 struct FreeSlab {
     slab: Arc<Slab>,
-    offsets: Vec<usize>,
+    /// One bit for each extent.
+    extents: u32,
     /// If all extents are free: the value of `FreeExtents::idle_count` when the slab became idle.
     idle_since: Option<u64>,
 }
 
-/// The size of extents and the id of the slab.
-type Key = (usize, u64);
-
 /// The free extents of a pool.
 #[derive(Default)]
 pub(super) struct FreeExtents {
-    slabs: BTreeMap<Key, FreeSlab>,
-    /// Slabs without used extents, the longest unused ones first.
-    idle: BTreeMap<u64, Key>,
+    /// By the logarithm of the size of their extents. The oldest slab of each size is the last one.
+    slabs: Vec<Vec<FreeSlab>>,
     pub(super) idle_bytes: usize,
     /// Increases each time that a slab becomes idle.
     idle_count: u64,
@@ -251,44 +248,56 @@ pub(super) struct FreeExtents {
 
 impl FreeExtents {
     pub(super) fn take(&mut self, extent_bytes: usize) -> Option<Extent> {
-        let range = (extent_bytes, 0)..=(extent_bytes, u64::MAX);
-        let (&key, free) = self.slabs.range_mut(range).next()?;
-        if let Some(count) = free.idle_since.take() {
-            self.idle.remove(&count);
+        let slabs = self.slabs.get_mut(extent_bytes.ilog2() as usize)?;
+        let free = slabs.last_mut()?;
+        if free.idle_since.take().is_some() {
             self.idle_bytes -= free.slab.bytes();
         }
-        let extent = Extent {
-            offset: free.offsets.pop()?,
-            slab: free.slab.clone(),
+        let offset = free.extents.trailing_zeros() as usize * extent_bytes;
+        free.extents &= free.extents - 1;
+        let slab = match free.extents {
+            0 => slabs.pop()?.slab,
+            _ => free.slab.clone(),
         };
-        if free.offsets.is_empty() {
-            self.slabs.remove(&key);
+        Some(Extent { slab, offset })
+    }
+
+    /// The slabs with extents of the same size, and where `slab` is or belongs among them.
+    fn find(&mut self, slab: &Slab) -> (&mut Vec<FreeSlab>, Result<usize, usize>) {
+        let size = slab.extent_bytes.ilog2() as usize;
+        if self.slabs.len() <= size {
+            self.slabs.resize_with(size + 1, Vec::new);
         }
-        Some(extent)
+        let found = self.slabs[size].binary_search_by(|it| slab.id().cmp(&it.slab.id()));
+        (&mut self.slabs[size], found)
     }
 
     pub(super) fn give_back(&mut self, extent: Extent) {
-        let Extent { slab, offset } = extent;
-        let key = (slab.extent_bytes, slab.id());
-        let free = self.slabs.entry(key).or_insert_with(|| FreeSlab {
-            slab,
-            offsets: Vec::new(),
-            idle_since: None,
-        });
-        free.offsets.push(offset);
-        if free.offsets.len() == free.slab.extents() {
-            self.idle_count += 1;
-            free.idle_since = Some(self.idle_count);
-            self.idle.insert(self.idle_count, key);
-            self.idle_bytes += free.slab.bytes();
+        let (Extent { slab, offset }, next) = (extent, self.idle_count + 1);
+        let (size, bytes) = (slab.extent_bytes.ilog2(), slab.bytes());
+        let free = match self.find(&slab) {
+            (slabs, Ok(index)) => &mut slabs[index],
+            (slabs, Err(index)) => {
+                let free = FreeSlab {
+                    slab,
+                    extents: 0,
+                    idle_since: None,
+                };
+                slabs.insert_mut(index, free)
+            }
+        };
+        free.extents |= 1 << (offset >> size);
+        if free.extents + 1 == 1 << (bytes >> size) {
+            free.idle_since = Some(next);
+            (self.idle_count, self.idle_bytes) = (next, self.idle_bytes + bytes);
         }
     }
 
     /// Removes the free extents of a slab that is in use. The caller drops them after it has
     /// released the lock.
     pub(super) fn forget(&mut self, slab: &Slab) -> Option<Arc<Slab>> {
-        let free = self.slabs.remove(&(slab.extent_bytes, slab.id()))?;
-        Some(free.slab)
+        let (slabs, found) = self.find(slab);
+        Some(slabs.remove(found.ok()?).slab)
     }
 
     /// Does the same as `take_surplus` with the slabs that have been idle since the last call,
@@ -307,20 +316,21 @@ impl FreeExtents {
         idle_bytes_max: usize,
         may_go: impl Fn(u64, &Slab) -> bool,
     ) -> Vec<Arc<Slab>> {
-        let (mut surplus, mut next) = (Vec::new(), 0);
-        while self.idle_bytes > idle_bytes_max
-            && let Some((&since, &key)) = self.idle.range(next..).next()
-        {
-            next = since + 1;
-            if let Entry::Occupied(free) = self.slabs.entry(key)
-                && may_go(since, &free.get().slab)
-            {
-                let slab = free.remove().slab;
-                self.idle.remove(&since);
-                self.idle_bytes -= slab.bytes();
-                surplus.push(slab);
-            }
+        let mut surplus = Vec::new();
+        if self.idle_bytes <= idle_bytes_max {
+            return surplus;
         }
+        let all = self.slabs.iter().flatten();
+        let idle = all.filter_map(|it| Some((it.idle_since?, &it.slab)));
+        let mut idle = Vec::from_iter(idle.filter(|(since, slab)| may_go(*since, slab)));
+        idle.sort_unstable_by_key(|(since, _)| Reverse(*since));
+        while self.idle_bytes > idle_bytes_max
+            && let Some((_, slab)) = idle.pop()
+        {
+            self.idle_bytes -= slab.bytes();
+            surplus.push(slab.clone());
+        }
+        surplus.iter().for_each(|slab| drop(self.forget(slab)));
         surplus
     }
 }

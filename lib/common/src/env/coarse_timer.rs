@@ -14,10 +14,11 @@ use std::{cell::RefCell, mem, sync::Arc, task::Waker, time::Duration};
 use slab::Slab;
 use tokio::{
     runtime::{Handle, Id},
-    time::{Instant, sleep_until},
+    time::sleep_until,
 };
 
-use crate::{counts::Count, sync::Mutex};
+use super::Instant;
+use crate::sync::Mutex;
 
 /// The time between two slow ticks.
 const SLOW: Duration = Duration::from_millis(50);
@@ -169,7 +170,6 @@ impl Load {
             Self::Busy(..) => *self = Self::NONE,
             Self::Calm(count, _) if *count + 1 < enough => *count += 1,
             Self::Calm(_, since) => {
-                Count::ClockReadings.add();
                 let now = Instant::now();
                 *self = if since.is_some_and(|since| now < since + period) {
                     Self::Busy(runtime.id(), Ticks::start(runtime, now + period, period))
@@ -199,7 +199,7 @@ impl Ticks {
 
     async fn run(self, mut next: Instant, period: Duration) {
         loop {
-            sleep_until(next).await;
+            sleep_until(next.for_timer()).await;
             next = Instant::now() + period;
             let woken = {
                 let mut list = self.0.lock();

@@ -9,7 +9,7 @@
 //! polled next, on the same thread.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::VecDeque,
     future::poll_fn,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -27,7 +27,8 @@ use crate::sync::Mutex;
 
 thread_local! {
     /// During first polls, the futures that this thread polls next.
-    static NEXT: RefCell<Option<VecDeque<Boxed<()>>>> = const { RefCell::new(None) };
+    static NEXT: RefCell<VecDeque<Boxed<()>>> = const { RefCell::new(VecDeque::new()) };
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Polls a future once, and then those that were passed to `run_next` meanwhile. If one has to
@@ -36,13 +37,13 @@ pub(super) fn run(future: Boxed<()>) {
     let Err(future) = run_next(future) else {
         return;
     };
-    NEXT.with_borrow_mut(|next| *next = Some(VecDeque::new()));
+    IS_POLLING.set(true);
     let mut next = Some(future);
     while let Some(future) = next {
         poll_first(future);
-        next = NEXT.with_borrow_mut(|next| next.as_mut()?.pop_front());
+        next = NEXT.with_borrow_mut(VecDeque::pop_front);
     }
-    NEXT.with_borrow_mut(|next| *next = None);
+    IS_POLLING.set(false);
 }
 
 /// Counts a future until it was polled once, or is dropped.
@@ -70,13 +71,11 @@ pub(super) fn counted<T: Send + 'static>(
 /// Polls a future after the first poll that is under way on this thread. Returns the future if
 /// there is none.
 pub(super) fn run_next(future: Boxed<()>) -> Result<(), Boxed<()>> {
-    NEXT.with_borrow_mut(|next| match next {
-        Some(next) => {
-            next.push_back(future);
-            Ok(())
-        }
-        None => Err(future),
-    })
+    if !IS_POLLING.get() {
+        return Err(future);
+    }
+    NEXT.with_borrow_mut(|next| next.push_back(future));
+    Ok(())
 }
 
 fn poll_first(future: Boxed<()>) {

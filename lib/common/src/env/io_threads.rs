@@ -22,7 +22,7 @@ use super::{Boxed, coarse_timer::Deadlines};
 use crate::{host, sync::Mutex};
 
 /// The most I/O threads of a process.
-const THREADS_MAX: usize = 64;
+pub const IO_THREADS_MAX: usize = 64;
 
 /// The most threads that `IoThreads::enter` chooses from. Each has a connection to each server, and
 /// the kernel's queue of FUSE requests cannot keep more of them busy.
@@ -145,7 +145,7 @@ impl IoThreads {
                 .inspect_err(|error| tracing::warn!(%error, "cannot start all threads for reads"))
                 .ok()
         };
-        Self((0..count.min(THREADS_MAX)).map_while(start).collect())
+        Self((0..count.min(IO_THREADS_MAX)).map_while(start).collect())
     }
 
     /// How many there are.
@@ -203,7 +203,7 @@ pub struct PerThread<T>(Box<[OnceLock<T>]>);
 
 impl<T> Default for PerThread<T> {
     fn default() -> Self {
-        Self((0..THREADS_MAX).map(|_| OnceLock::new()).collect())
+        Self((0..IO_THREADS_MAX).map(|_| OnceLock::new()).collect())
     }
 }
 

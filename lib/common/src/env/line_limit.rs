@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use super::Instant;
 
 use crate::sync::Mutex;
 

@@ -4,6 +4,7 @@ use std::{io, num::NonZero, thread};
 
 use tokio::runtime::{Builder, Runtime};
 
+use super::instant;
 use crate::{host, sync::Mutex};
 
 /// With this variable, users choose the number of worker threads.
@@ -11,7 +12,8 @@ pub const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
 /// The threads for blocking work that each program must be able to start.
 const BLOCKING_MIN: usize = 4;
 
-/// Starts a runtime with one worker thread for each processor, up to `workers_max`.
+/// Starts a runtime with one worker thread for each processor, up to `workers_max`. No clock of
+/// this process can be paused afterwards.
 ///
 /// # Errors
 /// As [`try_threads`].
@@ -22,6 +24,7 @@ pub fn start_runtime(workers_max: usize) -> io::Result<Runtime> {
     let workers = chosen.map_or(host::processors().min(workers_max), NonZero::get);
     // Otherwise tokio would panic, or let blocking work wait for a thread that never comes.
     try_threads(workers + BLOCKING_MIN)?;
+    instant::never_pause();
     Builder::new_multi_thread()
         .worker_threads(workers)
         .enable_all()

@@ -15,7 +15,6 @@ use std::{
 use tokio::{task::coop::unconstrained, time::Sleep};
 
 use super::{Elapsed, Instant, coarse_timer::Listed, io_threads};
-use crate::counts::Count;
 
 /// When work has to end, on the clock of the runtime.
 #[derive(Clone, Copy, Debug)]
@@ -105,15 +104,11 @@ impl<F: Future> Future for Timeout<F> {
 
 impl Limit {
     /// To be called when the work has to wait.
+    #[inline]
     fn deadline(&mut self) -> Instant {
-        /// Longer limits would overflow the clock.
-        const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
         let deadline = match *self {
             Self::At(deadline) => deadline,
-            Self::After(duration) => {
-                Count::ClockReadings.add();
-                Instant::now() + duration.min(FOREVER)
-            }
+            Self::After(duration) => Instant::now() + duration,
         };
         *self = Self::At(deadline);
         deadline
@@ -138,7 +133,7 @@ fn poll_timer(
         return Poll::Pending;
     }
     if timer.is_none() {
-        timer.set(Some(tokio::time::sleep_until(deadline)));
+        timer.set(Some(tokio::time::sleep_until(deadline.for_timer())));
     }
     // Work that uses up the budget of its task in each poll must end in time too.
     pin!(unconstrained(timer.as_pin_mut().expect("it was just set"))).poll(context)

@@ -52,15 +52,20 @@ impl<T> Sharded<T> {
 }
 
 /// Threads are numbered from 1 on, in the order of their first calls.
-#[inline]
+#[inline(always)]
 pub(crate) fn thread_number() -> usize {
     static LAST: AtomicUsize = AtomicUsize::new(0);
     // It needs neither an allocation nor a destructor, so an allocator can use it.
     thread_local! { static NUMBER: Cell<usize> = const { Cell::new(0) }; }
-    if NUMBER.get() == 0 {
+    #[cold]
+    fn first() -> usize {
         NUMBER.set(LAST.fetch_add(1, Relaxed) + 1);
+        NUMBER.get()
     }
-    NUMBER.get()
+    match NUMBER.get() {
+        0 => first(),
+        number => number,
+    }
 }
 
 #[cfg(test)]

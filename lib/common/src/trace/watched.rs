@@ -6,16 +6,11 @@ use std::{
     time::Duration,
 };
 
+use smallvec::SmallVec;
+
 use super::{Request, Subject, TraceId};
 use crate::env::{Env, Instant, LineDecision};
 
-thread_local! {
-    /// Empty lists of steps for the next requests, which then need no new memory.
-    static SPARE: RefCell<Vec<Vec<Step>>> = const { RefCell::new(Vec::new()) };
-}
-
-/// The maximum number of lists that a thread keeps.
-const SPARE_MAX: usize = 64;
 /// The maximum number of different steps of one request. Further ones are not recorded.
 const STEPS_MAX: usize = 16;
 /// Shorter steps are not logged.
@@ -26,7 +21,8 @@ pub(super) struct Watched {
     env: Env,
     request: Request,
     slow_at: Instant,
-    steps: RefCell<Vec<Step>>,
+    /// Most requests have one or two.
+    steps: RefCell<SmallVec<Step, 2>>,
     /// Other requests for which this one works.
     carries: RefCell<Vec<TraceId>>,
     failure: RefCell<Option<String>>,
@@ -52,13 +48,13 @@ struct Step {
 }
 
 impl Watched {
+    #[inline]
     pub(super) fn new(env: &Env, request: Request, slow_at: Instant) -> Self {
-        let spare = SPARE.try_with(|spare| spare.borrow_mut().pop());
         Self {
             env: env.clone(),
             request,
             slow_at,
-            steps: RefCell::new(spare.ok().flatten().unwrap_or_default()),
+            steps: RefCell::default(),
             carries: RefCell::default(),
             failure: RefCell::default(),
             has_ended: Cell::new(false),
@@ -198,17 +194,6 @@ impl Drop for Watched {
             // lines. The next line that is logged contains their number.
             self.log("slow request has ended", Some("given up"));
         }
-        let mut steps = self.steps.take();
-        steps.clear();
-        // An error means that the thread is ending. The list is not needed any more then.
-        let _ending = SPARE
-            .try_with(|spare| {
-                let mut spare = spare.borrow_mut();
-                if spare.len() < SPARE_MAX && steps.capacity() > 0 {
-                    spare.push(steps);
-                }
-            })
-            .is_err();
     }
 }
 

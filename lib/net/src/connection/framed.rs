@@ -59,7 +59,7 @@ mod reader;
 mod server;
 mod writer;
 
-pub(crate) use client::connect;
+pub(crate) use client::{Begun, connect};
 pub(crate) use server::listen;
 
 /// Warnings about connections: one line a second, however many peers fail.

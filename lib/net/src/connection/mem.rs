@@ -22,7 +22,6 @@ use common::{
     sync::Mutex,
     trace::TraceId,
 };
-use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use types::{
     access::PublicKey,
@@ -36,7 +35,7 @@ use crate::{
     config::NetConfig,
     connection::{
         Accept, Arrived, BulkAccess, Connection, OfProgram, Outgoing, RawReply, RawResults,
-        ReplyTo, Route, ServeError, Server, check_reply, unreachable,
+        ReplyTo, Route, ServeError, Server, Started, check_reply, unreachable,
     },
     frame::FrameError,
     protection::{Identified, Protection},
@@ -393,8 +392,8 @@ impl MemConnection {
 
 #[async_trait]
 impl Connection for MemConnection {
-    fn call(&self, request: Outgoing) -> BoxFuture<'_, RawReply> {
-        Box::pin(self.run_call(request))
+    fn call(&self, request: Outgoing) -> Started<'_> {
+        Started::Other(Soon::later(self.run_call(request)))
     }
 
     async fn route(&self, program: &OfProgram) -> Option<Route> {

@@ -83,7 +83,9 @@ impl Endpoint {
         // Heartbeats must still pass a port that drops large packets.
         let bytes = match self.0.pool.purpose() {
             Purpose::Heartbeats => Bytes::new(),
-            Purpose::Shared | Purpose::Thread => Bytes::from_static(&CHECK),
+            Purpose::Shared | Purpose::Thread | Purpose::UpdatesOfThread => {
+                Bytes::from_static(&CHECK)
+            }
         };
         self.0.pool.spawn(async move {
             let (env, peer, caller) = (endpoint.env(), &server.peers[index], endpoint.own_caller());
@@ -190,7 +192,7 @@ impl Endpoint {
             outgoing.is_watched() && longest <= self.0.config.bulk_threshold_bytes as usize;
         let reply = tokio::select! {
             biased;
-            reply = self.send_on(&*connection, outgoing) => reply,
+            reply = async { self.send_on(&*connection, outgoing).reply().await } => reply,
             status = self.until_lost(&on), if is_small => RawReply { result: Err(status), destinations: Vec::new() },
         };
         let (mut paths, now) = (on.server.paths.lock(), self.env().now());

@@ -3,13 +3,13 @@
 //! The generic code here is compiled for each method, so it only decodes and encodes.
 
 use std::{
-    collections::BTreeMap,
     fmt,
     sync::{Arc, LazyLock},
 };
 
 use common::{buf::BufPool, env::pin_with};
 use futures::future::{BoxFuture, FutureExt};
+use rustc_hash::FxHashMap;
 use types::{
     access::Roles,
     envelope::encode_reply,
@@ -44,7 +44,7 @@ struct Route {
 #[derive(Default)]
 pub struct Router<S = ()> {
     state: S,
-    routes: BTreeMap<(Service, u16), Route>,
+    routes: FxHashMap<(Service, u16), Route>,
 }
 
 impl<S> fmt::Debug for Router<S> {
@@ -77,7 +77,7 @@ impl<S: Clone + Send + Sync + 'static> Router<S> {
     pub fn with_state(state: &S) -> Self {
         Self {
             state: state.clone(),
-            routes: BTreeMap::new(),
+            routes: FxHashMap::default(),
         }
     }
 
@@ -133,7 +133,7 @@ impl<S: Clone + Send + Sync + 'static> Router<S> {
     /// When a method has a handler in both: a bug in start-up.
     #[must_use]
     pub fn merge<T>(mut self, other: Router<T>) -> Self {
-        for ((service, method), route) in other.routes {
+        for ((service, method), route) in Vec::from_iter(other.routes) {
             self = self.with_route(service, method, route);
         }
         self

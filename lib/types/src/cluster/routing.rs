@@ -123,6 +123,7 @@ impl RoutingInfo {
 impl Layout {
     /// The chain of a chunk; `None` when the map does not know the table or the chain, and for a
     /// coded layer.
+    #[inline]
     pub fn chain_of<'a>(&self, routing: &'a RoutingInfo, index: u32) -> Option<&'a Chain> {
         if self.is_coded() {
             return None;

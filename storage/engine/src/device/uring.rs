@@ -15,9 +15,10 @@ use std::{fs::File, io, sync::Arc};
 use async_trait::async_trait;
 use common::{
     buf::{RegisteredBuf, SharedBuf},
-    env::{Env, PerThread, Task},
+    env::{Env, PerThread, Task, pin_with},
+    sync::{Permit, Semaphore},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use super::{
     Device, DeviceRead, FileId, ReadResult, ReadTarget, check_alignment, check_range, closed,
@@ -76,9 +77,9 @@ impl UringDevice {
         Ok(Self {
             env: env.clone(),
             files,
-            permits: Arc::new(Semaphore::new(depth as usize)),
+            permits: Arc::new(Semaphore::new(depth)),
             depth,
-            reads: Semaphore::new(reads_max as usize),
+            reads: Semaphore::new(reads_max),
             reads_max,
             shared: Reaped::new(env, Ring::new(depth)?)?,
             of_threads: PerThread::default(),
@@ -120,13 +121,13 @@ impl UringDevice {
     async fn file(&self, id: FileId) -> io::Result<Arc<OpenFile>> {
         match self.files.get_open(id) {
             Some(file) => Ok(file),
-            None => self.blocking(move |files| files.get(id)).await,
+            None => pin_with(|| self.blocking(move |files| files.get(id))).await,
         }
     }
 
-    async fn permit(&self) -> io::Result<OwnedSemaphorePermit> {
-        let permit = self.permits.clone().acquire_owned().await;
-        permit.map_err(|_| closed())
+    async fn permits(&self, count: u32) -> io::Result<Permit> {
+        let permits = Permit::take(self.permits.clone(), count).await;
+        permits.ok_or_else(closed)
     }
 
     /// Submits the reads with one system call, unless there are more than the ring takes.
@@ -135,10 +136,8 @@ impl UringDevice {
         while reads.len() > 0 {
             let count =
                 u32::try_from(reads.len()).map_or(self.reads_max, |it| it.min(self.reads_max));
-            let admitted = self.reads.acquire_many(count).await;
-            let _admitted = admitted.map_err(|_| closed())?;
-            let permits = self.permits.clone().acquire_many_owned(count).await;
-            let (results, receiver) = ReadResults::new(permits.map_err(|_| closed())?);
+            let _admitted = Permit::take(&self.reads, count).await.ok_or_else(closed)?;
+            let (results, receiver) = ReadResults::new(self.permits(count).await?);
             let mut operations = Vec::with_capacity(count as usize);
             let mut last: Option<(FileId, Arc<OpenFile>)> = None;
             for (index, mut read) in reads.by_ref().take(count as usize).enumerate() {
@@ -180,7 +179,7 @@ impl UringDevice {
         durable: Durable,
     ) -> io::Result<()> {
         check_alignment(offset, &data)?;
-        let (file, permit) = (self.file(id).await?, self.permit().await?);
+        let (file, permit) = (self.file(id).await?, self.permits(1).await?);
         let (done, receiver) = oneshot::channel();
         let operation = Operation::write(file, offset, data, durable, done, permit);
         self.run(operation, receiver).await
@@ -254,7 +253,7 @@ impl Device for UringDevice {
     }
 
     async fn sync(&self, id: FileId) -> io::Result<()> {
-        let (file, permit) = (self.file(id).await?, self.permit().await?);
+        let (file, permit) = (self.file(id).await?, self.permits(1).await?);
         let (done, receiver) = oneshot::channel();
         let operation = Operation::sync(file, done, permit);
         self.run(operation, receiver).await
@@ -274,7 +273,7 @@ impl Device for UringDevice {
 
     async fn close(&self) {
         // No operation is running when all permits are available.
-        let all = self.permits.acquire_many(self.depth).await;
+        let all = self.permits(self.depth).await;
         self.permits.close();
         drop(all);
         self.rings().for_each(Reaped::close);

@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use common::{
     buf::{ForeignBuf, SharedBuf},
     env::Instant,
+    sync::Permit,
 };
-use tokio::sync::OwnedSemaphorePermit;
 use types::{
     envelope::encode_reply,
     status::{Status, StatusCode},
@@ -249,10 +249,10 @@ pub(super) struct FramedReply {
     /// the reply.
     pub(super) in_memory: Option<Arc<Destinations>>,
     /// The memory of a small request (`Peer::small`).
-    pub(super) small: Option<OwnedSemaphorePermit>,
+    pub(super) small: Option<Permit>,
     /// Given back when the reply is queued. A server that stops waits for all permits, and so loses
     /// no reply.
-    pub(super) _outstanding: OwnedSemaphorePermit,
+    pub(super) _outstanding: Permit,
 }
 
 impl FramedReply {

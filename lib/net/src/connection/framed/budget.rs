@@ -29,9 +29,8 @@ use std::{
 
 use common::{
     env::{Env, Instant},
-    sync::Mutex,
+    sync::{Mutex, Permit, Semaphore},
 };
-use tokio::sync::Semaphore;
 
 use crate::transport::Permits;
 
@@ -93,7 +92,7 @@ pub(super) struct Share {
 impl Share {
     /// The bytes that it has moved, if it holds memory and waits for its peer.
     fn moved_while_waiting(&self) -> Option<u64> {
-        let holds = self.own.available_permits() < self.max as usize;
+        let holds = self.own.available() < self.max as usize;
         let ended = self.progress.ended.load(Ordering::Relaxed);
         (holds && self.progress.is_waiting()).then(|| self.progress.bytes() + ended * SLOWEST_BYTES)
     }
@@ -133,7 +132,7 @@ impl MemoryBudget {
     /// A budget of `max` bytes. `patience` is the time in which a connection that holds memory must
     /// move some bytes.
     pub(super) fn new(env: &Env, max: u32, patience: Duration) -> Self {
-        let semaphore = |permits: u32| Arc::new(Semaphore::new(permits as usize));
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Self {
             env: env.clone(),
             max,
@@ -148,7 +147,7 @@ impl MemoryBudget {
     pub(super) fn enter(&self, connection: u64) -> Arc<Share> {
         let max = (self.max / 5).max(1);
         let share = Arc::new(Share {
-            own: Arc::new(Semaphore::new(max as usize)),
+            own: Arc::new(Semaphore::new(max)),
             max,
             progress: Arc::default(),
         });
@@ -193,7 +192,7 @@ impl MemoryBudget {
     pub(super) fn try_reserve(&self, share: &Share, bytes: u64) -> Option<Reserved> {
         let mut held = Permits::default();
         for (place, semaphore, count) in self.limits(share, bytes) {
-            held[place] = Some(semaphore.clone().try_acquire_many_owned(count).ok()?);
+            held[place] = Some(Permit::try_take(semaphore.clone(), count)?);
         }
         Some(Reserved(held))
     }
@@ -201,7 +200,7 @@ impl MemoryBudget {
     async fn acquire(&self, share: &Share, bytes: u64) -> Option<Reserved> {
         let mut held = Permits::default();
         for (place, semaphore, count) in self.limits(share, bytes) {
-            held[place] = Some(semaphore.clone().acquire_many_owned(count).await.ok()?);
+            held[place] = Some(Permit::take(semaphore.clone(), count).await?);
         }
         Some(Reserved(held))
     }

@@ -12,7 +12,6 @@
 //! that nothing else uses their memory meanwhile.
 
 use std::{
-    collections::BTreeMap,
     ops::Range,
     sync::{
         Arc,
@@ -26,6 +25,7 @@ use common::{
     env::Instant,
     sync::Mutex,
 };
+use rustc_hash::FxHashMap;
 use tokio::sync::{
     mpsc::{self, error::TrySendError},
     oneshot,
@@ -190,7 +190,7 @@ impl Call {
 #[derive(Default)]
 pub(super) struct Table {
     /// By request id.
-    pub(super) calls: BTreeMap<u64, Call>,
+    pub(super) calls: FxHashMap<u64, Call>,
     /// The time of the first request since the peer sent something.
     pub(super) unanswered_since: Option<Instant>,
     /// Bytes of the calls whose callers no longer wait.
@@ -279,7 +279,7 @@ impl CallTable {
     pub(super) fn close(&self, reason: &CloseReason) {
         self.link.close(reason);
         let table = self.table.lock().take().unwrap_or_default();
-        for (_, mut call) in table.calls {
+        for mut call in Vec::from_iter(table.calls.into_values()) {
             let accessed = call.take_accessed();
             if let Some(memory) = &self.memory {
                 memory.give_up(accessed);

@@ -13,14 +13,11 @@ use async_trait::async_trait;
 use common::{
     buf::{ProgramBuf, RegionHandle, RegisteredBuf, SharedBuf, SharedMemory},
     descriptors,
-    env::{Env, Instant, pin_with},
+    env::{Env, Instant},
+    sync::{Permit, Semaphore},
     trace::TraceId,
 };
-use futures::future::BoxFuture;
-use tokio::{
-    net::TcpStream,
-    sync::{Semaphore, SemaphorePermit, oneshot},
-};
+use tokio::{net::TcpStream, sync::oneshot};
 use types::{
     access::{PublicKey, split_address},
     status::{Status, StatusCode},
@@ -38,7 +35,7 @@ use super::{
 };
 use crate::{
     config::NetConfig,
-    connection::{Connection, OfProgram, Outgoing, RawReply, Route, unreachable},
+    connection::{Connection, OfProgram, Outgoing, RawReply, Route, Started, unreachable},
     frame::{
         self, FLAG_DESTINATIONS_IN_MEMORY, FLAG_IN_PARTS, FLAG_JOINS_PUSHES,
         FLAG_SOURCES_IN_MEMORY, FLAG_WATCHED, FrameError, Header, Kind, Lane, Position,
@@ -190,7 +187,7 @@ fn start(
         can_land,
         again_at,
         keyed,
-        outstanding: Semaphore::new(outstanding.max(1) as usize),
+        outstanding: Semaphore::new(outstanding.max(1)),
         next_request: AtomicU64::new(1),
         was_silent: AtomicBool::new(false),
     })
@@ -251,29 +248,54 @@ impl Drop for FramedConnection {
     }
 }
 
-/// Ends the wait for a reply when the future of a call ends, for any reason. A caller often stops
-/// waiting because it has learned in another way that the peer is gone. So this is treated like a
-/// missed deadline.
-struct CallGuard<'a> {
+/// A call in the table of its connection. Dropping it ends the wait for the reply. A caller often
+/// stops waiting because it has learned in another way that the peer is gone. So this is treated
+/// like a missed deadline.
+pub(crate) struct Begun<'a> {
     connection: &'a FramedConnection,
     id: u64,
+    deadline: Instant,
+    /// Ends when the request is queued.
+    sending: Soon<'a, Result<(), Closed>>,
     /// Whether the request is queued, so that the server will get it.
-    is_sent: AtomicBool,
+    is_sent: bool,
     is_answered: bool,
+    receiver: oneshot::Receiver<RawReply>,
+    _permit: Permit<&'a Semaphore>,
 }
 
-impl CallGuard<'_> {
+impl Begun<'_> {
+    /// Waits until the request is sent and answered.
+    pub(crate) async fn reply(&mut self) -> RawReply {
+        let connection = self.connection;
+        let exchange = async {
+            // When the link is closed, the receiver gets that error, too.
+            self.is_sent = (&mut self.sending).await.is_ok();
+            (&mut self.receiver).await
+        };
+        match connection.env.timeout_at(self.deadline, exchange).await {
+            Ok(Ok(reply)) => {
+                self.is_answered = true;
+                reply
+            }
+            Ok(Err(_)) => RawReply::unsent(connection.shared.broken(), Vec::new()),
+            Err(_) => RawReply {
+                result: Err(connection.late()),
+                destinations: self.end().unwrap_or_default(),
+            },
+        }
+    }
+
     /// Returns the destinations, without those that are still in use. `None` when the reply has
     /// come.
     fn end(&self) -> Option<Vec<Option<RegisteredBuf>>> {
-        let is_sent = self.is_sent.load(Ordering::Relaxed);
-        let destinations = self.connection.shared.abandon(self.id, is_sent)?;
+        let destinations = self.connection.shared.abandon(self.id, self.is_sent)?;
         self.connection.retire_if_silent();
         Some(destinations)
     }
 }
 
-impl Drop for CallGuard<'_> {
+impl Drop for Begun<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
             drop(self.end());
@@ -282,19 +304,16 @@ impl Drop for CallGuard<'_> {
 }
 
 impl FramedConnection {
-    async fn run_call(&self, mut request: Outgoing) -> RawReply {
-        let deadline = request.deadline;
+    /// Sends a request, or queues it.
+    fn begin<'a>(&'a self, mut request: Outgoing, permit: Permit<&'a Semaphore>) -> Started<'a> {
         let destinations = std::mem::take(&mut request.bulk.destinations);
-        let results = request.results.take();
-        let Some(_permit) = self.permit(deadline).await else {
-            return RawReply::unsent(self.late(), destinations);
-        };
+        let unsent = |status, bufs| Started::Other(Soon::now(RawReply::unsent(status, bufs)));
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let now = self.env.now();
         let memory = self.shared.memory.as_deref();
         // Within a host, there is no network that could fail.
         let is_watched = request.is_watched() && self.transport() != "shm";
-        let flags = flag(results.is_some(), FLAG_IN_PARTS) | flag(is_watched, FLAG_WATCHED);
+        let flags = flag(request.results.is_some(), FLAG_IN_PARTS) | flag(is_watched, FLAG_WATCHED);
         let prepared = prepare(
             &self.config,
             id,
@@ -313,40 +332,52 @@ impl FramedConnection {
             Err(error) => {
                 let message = format!("request to {}: {error}", self.shared.link.peer);
                 let status = Status::new(StatusCode::InvalidArgument, message);
-                return RawReply::unsent(status, destinations);
+                return unsent(status, destinations);
             }
         };
         let Some((landing, source)) = hand_over(request.program) else {
             let status = Status::new(StatusCode::Cancelled, "a read of the request has ended");
-            return RawReply::unsent(status, destinations);
+            return unsent(status, destinations);
         };
-        let (call, receiver) = Call::new(destinations, landing, results);
+        let (call, receiver) = Call::new(destinations, landing, request.results);
         let call = call.accessed(sources, source, is_filled_directly);
         let under_way = match self.register(id, call, now) {
             Ok(under_way) => under_way,
-            Err(destinations) => return RawReply::unsent(self.shared.broken(), destinations),
+            Err(destinations) => return unsent(self.shared.broken(), destinations),
         };
         if is_watched {
             self.shared.liveness.called.notify_one();
         }
-        let guard = CallGuard {
+        let sending = (self.shared.link).send(frame.at_once(under_way <= FEW_REQUESTS));
+        Started::Framed(Begun {
             connection: self,
             id,
-            is_sent: AtomicBool::new(false),
+            deadline: request.deadline,
+            is_sent: matches!(sending, Soon::Now(_)),
+            sending,
             is_answered: false,
-        };
-        let sent = self
-            .shared
-            .link
-            .send(frame.at_once(under_way <= FEW_REQUESTS));
-        self.wait_for_reply(guard, sent, receiver, deadline).await
+            receiver,
+            _permit: permit,
+        })
+    }
+
+    /// Makes a call when fewer others are under way.
+    async fn call_later(&self, request: Outgoing) -> RawReply {
+        let permit = Permit::take(&self.outstanding, 1);
+        match self.env.timeout_at(request.deadline, permit).await {
+            Ok(Some(permit)) => self.begin(request, permit).reply().await,
+            Ok(None) | Err(_) => RawReply::unsent(self.late(), request.bulk.destinations),
+        }
     }
 }
 
 #[async_trait]
 impl Connection for FramedConnection {
-    fn call(&self, request: Outgoing) -> BoxFuture<'_, RawReply> {
-        pin_with(|| self.run_call(request))
+    fn call(&self, request: Outgoing) -> Started<'_> {
+        match Permit::try_take(&self.outstanding, 1) {
+            Some(permit) => self.begin(request, permit),
+            None => Started::Other(Soon::later(self.call_later(request))),
+        }
     }
 
     async fn route(&self, program: &OfProgram) -> Option<Route> {
@@ -383,46 +414,6 @@ impl Connection for FramedConnection {
 }
 
 impl FramedConnection {
-    /// Waits until the request of a call in the table is sent and answered.
-    async fn wait_for_reply(
-        &self,
-        mut guard: CallGuard<'_>,
-        sent: Soon<'_, Result<(), Closed>>,
-        receiver: oneshot::Receiver<RawReply>,
-        deadline: Instant,
-    ) -> RawReply {
-        let exchange = async {
-            // When the link is closed, the receiver gets that error, too.
-            guard.is_sent.store(sent.await.is_ok(), Ordering::Relaxed);
-            receiver.await
-        };
-        let outcome = self.env.timeout_at(deadline, exchange).await;
-        match outcome {
-            Ok(Ok(reply)) => {
-                guard.is_answered = true;
-                reply
-            }
-            Ok(Err(_)) => RawReply {
-                result: Err(self.shared.broken()),
-                destinations: Vec::new(),
-            },
-            Err(_) => RawReply {
-                result: Err(self.late()),
-                destinations: guard.end().unwrap_or_default(),
-            },
-        }
-    }
-
-    /// Permission for one more call under way; `None` when there is none until `deadline`.
-    async fn permit(&self, deadline: Instant) -> Option<SemaphorePermit<'_>> {
-        // Usually there is one, and then no timer is needed.
-        if let Ok(permit) = self.outstanding.try_acquire() {
-            return Some(permit);
-        }
-        let permit = self.env.timeout_at(deadline, self.outstanding.acquire());
-        permit.await.ok()?.ok()
-    }
-
     fn late(&self) -> Status {
         let message = format!("{} did not answer in time", self.shared.link.peer);
         Status::new(StatusCode::DeadlineExceeded, message)

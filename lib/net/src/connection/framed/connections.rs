@@ -15,8 +15,11 @@ use std::{
     },
 };
 
-use common::{env::Task, sync::Mutex};
-use tokio::sync::{Notify, Semaphore};
+use common::{
+    env::Task,
+    sync::{Mutex, Semaphore},
+};
+use tokio::sync::Notify;
 use types::access::{Encryption, PublicKey};
 
 use super::{
@@ -82,7 +85,7 @@ pub(super) struct Peer {
 impl Peer {
     /// How many of its requests are not answered.
     pub(super) fn requests_under_way(&self) -> usize {
-        self.outstanding_max as usize - self.outstanding.available_permits()
+        self.outstanding_max as usize - self.outstanding.available()
     }
 
     /// Whether the list still has the client as it was when the connection began. A process that
@@ -160,9 +163,7 @@ impl Connections {
             return known;
         }
         all.retain(|_, memory| memory.strong_count() > 0);
-        let memory = Arc::new(Semaphore::new(
-            self.config.server_payload_bytes_max as usize,
-        ));
+        let memory = Arc::new(Semaphore::new(self.config.server_payload_bytes_max));
         all.insert(key, Arc::downgrade(&memory));
         memory
     }

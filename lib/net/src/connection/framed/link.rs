@@ -13,13 +13,17 @@
 //!
 //! Closing a link aborts its tasks. The socket closes with them.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use common::{
     env::{Env, Task, yield_to_ready_tasks},
-    sync::Mutex,
+    sync::{Mutex, Permit, Semaphore},
 };
-use tokio::sync::{Notify, Semaphore, SemaphorePermit, TryAcquireError};
+use tokio::sync::Notify;
 
 use super::{
     CloseReason, Context,
@@ -62,11 +66,12 @@ pub(super) struct Link {
     pub(super) progress: Arc<Progress>,
     /// Wakes the writer task when it gets the writer.
     handed_over: Notify,
+    /// Why it is closed. This is set while `state` is locked.
+    closed: OnceLock<Arc<str>>,
     state: Mutex<LinkState>,
 }
 
 struct LinkState {
-    closed: Option<Arc<str>>,
     tasks: Vec<Task<()>>,
     queue: VecDeque<OutFrame>,
     /// The writer while no frame has to be written.
@@ -87,13 +92,13 @@ impl Link {
         Self {
             env: context.env.clone(),
             peer,
-            queue_frames: Semaphore::new(config.queue_frames_max.max(1) as usize),
-            queue_bytes: Arc::new(Semaphore::new(config.queue_bytes_max as usize)),
+            queue_frames: Semaphore::new(config.queue_frames_max.max(1)),
+            queue_bytes: Arc::new(Semaphore::new(config.queue_bytes_max)),
             queue_bytes_max: config.queue_bytes_max,
             progress: progress.clone(),
             handed_over: Notify::new(),
+            closed: OnceLock::new(),
             state: Mutex::new(LinkState {
-                closed: None,
                 tasks: Vec::new(),
                 queue: VecDeque::new(),
                 free: Some(Box::new(Writer::new(socket, progress))),
@@ -111,7 +116,7 @@ impl Link {
             self.write_here(writer);
             return Soon::now(Ok(()));
         }
-        if self.admit(&mut frame).is_err() {
+        if self.admit(&mut frame).is_none() {
             return Soon::later(self.send_later(frame));
         }
         self.queue(frame);
@@ -126,24 +131,24 @@ impl Link {
     }
 
     /// Takes the permits of a frame, if the queue has space for it now.
-    fn admit(&self, frame: &mut OutFrame) -> Result<(), TryAcquireError> {
+    fn admit(&self, frame: &mut OutFrame) -> Option<()> {
         if let Some(wanted) = self.bytes_to_count(frame) {
-            let permit = self.queue_bytes.clone().try_acquire_many_owned(wanted)?;
+            let permit = Permit::try_take(self.queue_bytes.clone(), wanted)?;
             frame.permit = Some(PushPermit::new([Some(permit), None, None]));
         }
         // `next_batch` gives it back.
-        self.queue_frames.try_acquire().map(SemaphorePermit::forget)
+        Permit::try_take(&self.queue_frames, 1).map(Permit::forget)
     }
 
     async fn send_later(&self, mut frame: OutFrame) -> Result<(), Closed> {
         self.flush();
         if let Some(wanted) = self.bytes_to_count(&frame) {
-            let permit = self.queue_bytes.clone().acquire_many_owned(wanted).await;
-            let permit = permit.map_err(|_| self.closed())?;
+            let permit = Permit::take(self.queue_bytes.clone(), wanted).await;
+            let permit = permit.ok_or_else(|| self.closed())?;
             frame.permit = Some(PushPermit::new([Some(permit), None, None]));
         }
-        let permit = self.queue_frames.acquire().await;
-        permit.map_err(|_| self.closed())?.forget();
+        let permit = Permit::take(&self.queue_frames, 1).await;
+        permit.ok_or_else(|| self.closed())?.forget();
         self.queue(frame);
         Ok(())
     }
@@ -158,8 +163,8 @@ impl Link {
     /// Sends a frame without payload, unless the queue is full.
     pub(super) fn try_send(&self, mut frame: OutFrame) {
         match self.admit(&mut frame) {
-            Ok(()) => self.queue(frame),
-            Err(_) => {
+            Some(()) => self.queue(frame),
+            None => {
                 tracing::trace!(peer = %self.peer, "the queue is full; a frame was not sent");
             }
         }
@@ -172,7 +177,7 @@ impl Link {
             let index = queue.iter().position(|it| it.request_id == request_id);
             index.and_then(|index| queue.remove(index))
         };
-        self.queue_frames.add_permits(frame.iter().count());
+        self.queue_frames.add(frame.iter().count());
         frame.is_some()
     }
 
@@ -181,7 +186,7 @@ impl Link {
         let (writes, waits) = (is_for_sender(&frame), frame.timing == Timing::WithNext);
         let writer = {
             let mut state = self.state.lock();
-            if state.closed.is_some() {
+            if !self.is_open() {
                 return;
             }
             state.queue.push_back(frame);
@@ -221,7 +226,7 @@ impl Link {
 
     fn hand_over(&self, writer: Box<Writer>) {
         let mut state = self.state.lock();
-        if state.closed.is_none() {
+        if self.is_open() {
             state.for_task = Some(writer);
             drop(state);
             self.handed_over.notify_one();
@@ -233,7 +238,7 @@ impl Link {
     fn next_batch(&self, mut writer: Box<Writer>) -> Option<Box<Writer>> {
         let count = {
             let mut state = self.state.lock();
-            if state.closed.is_some() {
+            if !self.is_open() {
                 return None;
             }
             let count = writer.take(&mut state.queue);
@@ -243,7 +248,7 @@ impl Link {
             }
             count
         };
-        self.queue_frames.add_permits(count);
+        self.queue_frames.add(count);
         Some(writer)
     }
 
@@ -277,10 +282,10 @@ impl Link {
     /// Ends a task when the link closes.
     pub(super) fn adopt(&self, task: Task<()>) {
         let mut state = self.state.lock();
-        if state.closed.is_some() {
-            task.abort();
-        } else {
+        if self.is_open() {
             state.tasks.push(task);
+        } else {
+            task.abort();
         }
     }
 
@@ -288,10 +293,9 @@ impl Link {
     pub(super) fn close(&self, reason: &CloseReason) -> bool {
         let (tasks, unwritten) = {
             let mut state = self.state.lock();
-            if state.closed.is_some() {
+            if self.closed.set(reason.to_string().into()).is_err() {
                 return false;
             }
-            state.closed = Some(reason.to_string().into());
             let queue = std::mem::take(&mut state.queue);
             let unwritten = (queue, state.free.take(), state.for_task.take());
             (std::mem::take(&mut state.tasks), unwritten)
@@ -308,12 +312,12 @@ impl Link {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.state.lock().closed.is_none()
+        self.closed.get().is_none()
     }
 
     /// Why the link is closed.
     pub(super) fn closed(&self) -> Closed {
-        let reason = self.state.lock().closed.clone();
+        let reason = self.closed.get().cloned();
         Closed(reason.unwrap_or_else(|| "the connection is closing".into()))
     }
 }

@@ -73,7 +73,7 @@ pub(super) async fn report(peer: Arc<Peer>) {
         } else if !peer.link.progress.is_waiting() {
             let mut header = Header::new(Kind::Progress);
             header.request_id = peer.payload.progress.bytes();
-            if peer.outstanding.available_permits() == 0 {
+            if peer.outstanding.available() == 0 {
                 header.flags = FLAG_PAUSED;
             }
             peer.link

@@ -27,12 +27,13 @@ use common::{
     buf::{BUF_ALIGN, BufPool, SharedBuf},
     env::{Instant, IoThreads, LineDecision},
     shutdown::{Shutdown, ShutdownSignal},
+    sync::{Permit, Semaphore},
     trace::TraceId,
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     net::TcpListener,
-    sync::{Notify, Semaphore, oneshot, watch},
+    sync::{Notify, oneshot, watch},
 };
 use types::status::{Status, StatusCode};
 
@@ -347,7 +348,7 @@ impl FrameServer {
             key,
             encryption,
             memory,
-            outstanding: Arc::new(Semaphore::new(outstanding as usize)),
+            outstanding: Arc::new(Semaphore::new(outstanding)),
             outstanding_max: outstanding,
             watched: Notify::new(),
             asked: AtomicU64::new(0),
@@ -443,15 +444,15 @@ impl FrameServer {
         let deadline_ms = header.deadline_ms.min(REQUEST_MS_MAX);
         let deadline = arrived + Duration::from_millis(deadline_ms.into());
         self.connections.note_request(peer, &header);
-        let is_crowded = peer.outstanding.available_permits() == 0;
-        let outstanding = peer.outstanding.clone().acquire_owned().await;
+        let is_crowded = peer.outstanding.available() == 0;
+        let outstanding = Permit::take(peer.outstanding.clone(), 1).await;
         let mut reply_to = Box::new(FramedReply {
             peer: peer.clone(),
             config: self.context.config.clone(),
             request_id: header.request_id,
             in_memory: None,
             small: None,
-            _outstanding: outstanding.map_err(|_| CloseReason::Local)?,
+            _outstanding: outstanding.ok_or(CloseReason::Local)?,
         });
         let reserved = self.admit(&mut reply_to, &header).await;
         let has_waited = !matches!(reserved, Some(None)) || is_crowded;
@@ -622,9 +623,9 @@ impl FrameServer {
         let bytes = body_and_table + header.payload_length.max(buffers);
         if bytes <= SMALL_REQUEST {
             let bytes = u32::try_from(bytes + REQUEST_OVERHEAD).ok()?;
-            let small = peer.small.clone();
-            let permit = small.map(|small| small.try_acquire_many_owned(bytes));
-            reply_to.small = permit.transpose().ok()?;
+            if let Some(small) = peer.small.clone() {
+                reply_to.small = Some(Permit::try_take(small, bytes)?);
+            }
             return Some(None);
         }
         let limit = Duration::from_millis(self.context.config.admission_ms_max);
@@ -673,14 +674,11 @@ impl FrameServer {
 
     /// Waits until every request of a connection is answered and the kernel has the replies.
     async fn drain(&self, peer: &Peer) {
-        let all = peer
-            .outstanding
-            .acquire_many(self.context.config.outstanding_max)
-            .await;
+        let all = Permit::take(&*peer.outstanding, peer.outstanding_max).await;
         let (written, receiver) = oneshot::channel();
         let (header, body) = goodbye("the server has stopped");
         let frame = OutFrame::new(&header, body.into(), Vec::new()).on_written(written);
-        if all.is_ok() && peer.link.send(frame).await.is_ok() {
+        if all.is_some() && peer.link.send(frame).await.is_ok() {
             // An error means that the writer is gone: nothing is left to wait for.
             let _gone = receiver.await.is_err();
         }

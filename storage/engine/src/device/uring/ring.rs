@@ -25,11 +25,15 @@ use std::{
     sync::Arc,
 };
 
-use common::{buf::SharedBuf, env::yield_to_ready_tasks, sync::Mutex};
+use common::{
+    buf::SharedBuf,
+    env::yield_to_ready_tasks,
+    sync::{Mutex, Permit},
+};
 use io_uring::{IoUring, opcode, squeue, types};
 use tokio::{
     io::{Interest, unix::AsyncFd},
-    sync::{OwnedSemaphorePermit, oneshot},
+    sync::oneshot,
 };
 
 use super::registered::{Registered, Slot};
@@ -54,7 +58,7 @@ pub(super) struct Operation {
     region_slot: Option<Slot>,
     kind: Kind,
     /// That of a read is in its `ReadResults`.
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<Permit>,
 }
 
 /// Whether a write is durable when it completes.
@@ -78,16 +82,14 @@ impl Durable {
 pub(super) struct ReadResults {
     results: Mutex<Vec<ReadResult>>,
     sender: Option<oneshot::Sender<Vec<ReadResult>>>,
-    _permits: OwnedSemaphorePermit,
+    _permits: Permit,
 }
 
 impl ReadResults {
     /// For one read for each permit.
-    pub(super) fn new(
-        permits: OwnedSemaphorePermit,
-    ) -> (Arc<Self>, oneshot::Receiver<Vec<ReadResult>>) {
+    pub(super) fn new(permits: Permit) -> (Arc<Self>, oneshot::Receiver<Vec<ReadResult>>) {
         // A read gets no result if the ring fails. An error without a message needs no allocation.
-        let results = (0..permits.num_permits()).map(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        let results = (0..permits.count()).map(|_| Err(io::ErrorKind::BrokenPipe.into()));
         let (sender, receiver) = oneshot::channel();
         let results = Self {
             results: Mutex::new(results.collect()),
@@ -139,7 +141,7 @@ impl Operation {
         data: SharedBuf,
         durable: Durable,
         sender: oneshot::Sender<io::Result<()>>,
-        permit: OwnedSemaphorePermit,
+        permit: Permit,
     ) -> Self {
         Self::new(
             file,
@@ -152,17 +154,12 @@ impl Operation {
     pub(super) fn sync(
         file: Arc<OpenFile>,
         sender: oneshot::Sender<io::Result<()>>,
-        permit: OwnedSemaphorePermit,
+        permit: Permit,
     ) -> Self {
         Self::new(file, 0, Kind::Sync(sender), Some(permit))
     }
 
-    fn new(
-        file: Arc<OpenFile>,
-        offset: u64,
-        kind: Kind,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Self {
+    fn new(file: Arc<OpenFile>, offset: u64, kind: Kind, permit: Option<Permit>) -> Self {
         Self {
             file,
             offset,
@@ -636,14 +633,14 @@ fn is_transient(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use common::buf::BufPool;
-    use tokio::sync::Semaphore;
+    use common::sync::Semaphore;
 
     use super::*;
 
     fn write(length: usize) -> (Operation, oneshot::Receiver<io::Result<()>>) {
         let file = Arc::new(OpenFile::new(tempfile::tempfile().unwrap()));
         let permits = Arc::new(Semaphore::new(1));
-        let permit = permits.try_acquire_owned().unwrap();
+        let permit = Permit::try_take(permits, 1).unwrap();
         let (sender, receiver) = oneshot::channel();
         let data = BufPool::new(0).allocate(length).freeze();
         let operation = Operation::write(file, 65_536, data, Durable::No, sender, permit);
