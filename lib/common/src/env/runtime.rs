@@ -5,15 +5,15 @@ use std::{io, num::NonZero, thread};
 use tokio::runtime::{Builder, Runtime};
 
 use super::instant;
-use crate::{host, sync::Mutex};
+use crate::{buf::huge_pages, host, sync::Mutex};
 
 /// With this variable, users choose the number of worker threads.
 pub const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
 /// The threads for blocking work that each program must be able to start.
 const BLOCKING_MIN: usize = 4;
 
-/// Starts a runtime with one worker thread for each processor, up to `workers_max`. No clock of
-/// this process can be paused afterwards.
+/// Starts a runtime with one worker thread for each processor, up to `workers_max`. Also prepares
+/// the process as a program: its clock cannot be paused, and its buffers can have huge pages.
 ///
 /// # Errors
 /// As [`try_threads`].
@@ -25,6 +25,7 @@ pub fn start_runtime(workers_max: usize) -> io::Result<Runtime> {
     // Otherwise tokio would panic, or let blocking work wait for a thread that never comes.
     try_threads(workers + BLOCKING_MIN)?;
     instant::never_pause();
+    huge_pages::allow_if_advised();
     Builder::new_multi_thread()
         .worker_threads(workers)
         .enable_all()
