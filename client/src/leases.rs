@@ -16,7 +16,7 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{Ordering, fence},
+        atomic::{AtomicU64, Ordering, fence},
     },
     time::Duration,
 };
@@ -145,8 +145,9 @@ enum Validity {
 
 #[derive(Debug)]
 struct State {
-    /// The number of events so far: notices, own changes and new terms.
-    number: u64,
+    /// The number of events so far: notices, own changes and new terms. Own changes raise it
+    /// without the lock of this state.
+    number: Arc<AtomicU64>,
     /// The number with which the term began, or was renewed too late.
     unbroken: u64,
     /// See `MetaLeases::set_delegated`.
@@ -164,8 +165,7 @@ struct State {
 
 impl State {
     fn next(&mut self) -> u64 {
-        self.number += 1;
-        self.number
+        self.number.fetch_add(1, Ordering::SeqCst) + 1
     }
 }
 
@@ -204,8 +204,9 @@ pub struct MetaLeases {
 impl MetaLeases {
     /// No answer may be used again until [`follow`](Self::follow) has got leases.
     pub fn new(env: &Env) -> Self {
+        let number = Arc::<AtomicU64>::default();
         let state = State {
-            number: 0,
+            number: number.clone(),
             unbroken: 0,
             is_delegated: false,
             term_began: 0,
@@ -222,7 +223,7 @@ impl MetaLeases {
                     validity: Validity::None,
                     forgotten: 0,
                 }),
-                invalid: Invalidations::new(),
+                invalid: Invalidations::new(number),
             }),
             handover: Handover::default(),
         }
@@ -319,13 +320,13 @@ impl MetaLeases {
 
     /// To be called before a request whose result the caller wants to cache.
     pub fn asks(&self) -> Since {
-        self.since(self.state.lock().number)
+        self.asks_in_term().0
     }
 
     /// Like `asks`, and also returns the term that the request has to name (protocol UN4).
     pub(crate) fn asks_in_term(&self) -> (Since, Option<u64>) {
         let state = self.state.lock();
-        (self.since(state.number), state.term)
+        (self.since(state.number.load(Ordering::SeqCst)), state.term)
     }
 
     /// Takes the facts of a reply on which the server has granted no lease. They count like notices
@@ -408,11 +409,11 @@ impl MetaLeases {
     /// Whether what was asked for at `since` can never be valid again. `left` is also zero while a
     /// term waits for its renewal.
     pub fn is_outdated(&self, fact: &Fact, since: Since) -> bool {
-        // Without the lock, the change of another fact could count for a moment.
+        // A notice is noted in two steps.
         let _exact = self.state.lock();
         let (standing, invalid, key) = (self.standing(), &self.published.invalid, Key::of(fact));
         let notice = invalid.last_notice(fact, key).max(standing.forgotten);
-        invalid.last_change(key) > since.changes || notice > since.notices
+        invalid.exact_last_change(key) > since.changes || notice > since.notices
     }
 
     /// Whether another client may have changed this fact since `Since::notified` returned this
@@ -459,8 +460,7 @@ impl MetaLeases {
 
     /// Whether this client has changed a fact since then, or may have.
     pub fn was_changed_since(&self, fact: &Fact, since: Since) -> bool {
-        let _exact = self.state.lock();
-        self.published.invalid.last_change(Key::of(fact)) > since.changes
+        self.published.invalid.exact_last_change(Key::of(fact)) > since.changes
     }
 
     /// Whether the servers tell this client of changes.
@@ -520,16 +520,13 @@ impl MetaLeases {
 
     /// Notes that this client has changed something, or may have.
     pub fn changed(&self, fact: &Fact) {
-        let (key, mut state) = (Key::of(fact), self.state.lock());
-        self.published.invalid.change(key, state.next());
+        self.published.invalid.change(Key::of(fact));
     }
 
     /// Notes that this client has changed something, and that the reply has the new state. `since`
     /// is from before the change. Returns since when the new state is known.
     pub fn changed_to(&self, fact: &Fact, since: Since) -> Since {
-        let (key, invalid, mut state) = (Key::of(fact), &self.published.invalid, self.state.lock());
-        let (before, number) = (invalid.last_change(key), state.next());
-        invalid.change(key, number);
+        let (before, number) = self.published.invalid.change(Key::of(fact));
         // Otherwise another own change was under way at the same time, and the reply may lack it.
         let is_complete = before <= since.changes;
         Since {

@@ -5,13 +5,17 @@
 
 use std::{
     hash::BuildHasher as _,
-    sync::atomic::{
-        AtomicU64,
-        Ordering::{Acquire, Release, SeqCst},
-        fence,
+    sync::{
+        Arc,
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Release, SeqCst},
+            fence,
+        },
     },
 };
 
+use common::sync::{Mutex, Sharded};
 use rustc_hash::FxBuildHasher;
 use types::lease::Fact;
 use zerocopy::FromZeros;
@@ -20,8 +24,8 @@ use zerocopy::FromZeros;
 /// which only costs requests.
 const SLOTS: usize = 1 << 16;
 
-/// The numbers of the last notices and of the last own changes. Only one thread at a time may
-/// change them.
+/// The numbers of the last notices and of the last own changes. Only one thread at a time may note
+/// notices.
 pub(super) struct Invalidations {
     /// The number of the last notice for each slot.
     notices: Box<[AtomicU64]>,
@@ -29,6 +33,10 @@ pub(super) struct Invalidations {
     /// change, and the number of the last change of a fact with another hash. A mount that copies a
     /// tree would otherwise make much of what it knows invalid.
     changes: Box<[[AtomicU64; 3]]>,
+    /// By slot. Held while an own change gets its number and is noted.
+    changing: Sharded<Mutex<()>>,
+    /// The last number of a notice, an own change or a term.
+    number: Arc<AtomicU64>,
 }
 
 /// What stands for a fact here.
@@ -51,7 +59,7 @@ impl Key {
 }
 
 impl Invalidations {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(number: Arc<AtomicU64>) -> Self {
         // The system provides the memory only when it is used.
         fn zeros<T: FromZeros>() -> Box<[T]> {
             <[T]>::new_box_zeroed_with_elems(SLOTS).expect("there is memory")
@@ -59,6 +67,8 @@ impl Invalidations {
         Self {
             notices: zeros(),
             changes: zeros(),
+            changing: Sharded::default(),
+            number,
         }
     }
 
@@ -82,8 +92,10 @@ impl Invalidations {
         last(key).max(last(Key::of(&fact.lease())))
     }
 
-    /// Notes an own change.
-    pub(super) fn change(&self, key: Key, number: u64) {
+    /// Notes an own change. Returns `last_change` from before it, and its number.
+    pub(super) fn change(&self, key: Key) -> (u64, u64) {
+        let _alone = self.changing.of(key.slot() as u64).lock();
+        let (before, number) = (self.last_change(key), self.number.fetch_add(1, SeqCst) + 1);
         let [known, last, other] = &self.changes[key.slot()];
         // First, because a reader of the previous fact uses it as soon as `known` has changed.
         if known.load(Acquire) != key.0 {
@@ -92,6 +104,13 @@ impl Invalidations {
         last.store(number, Release);
         known.store(key.0, Release);
         fence(SeqCst);
+        (before, number)
+    }
+
+    /// Like `last_change`, which can for a moment return the number of another fact's change.
+    pub(super) fn exact_last_change(&self, key: Key) -> u64 {
+        let _alone = self.changing.of(key.slot() as u64).lock();
+        self.last_change(key)
     }
 
     /// No own change of the fact has a higher number.
@@ -105,8 +124,6 @@ impl Invalidations {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use common::env::Env;
 
     use super::*;
@@ -114,12 +131,12 @@ mod tests {
     #[test]
     fn a_change_that_has_ended_is_seen_while_other_facts_of_its_slot_change() {
         const CHANGES: u64 = 2_000_000;
-        let shared = Arc::new((Invalidations::new(), AtomicU64::new(0)));
+        let shared = Arc::new((Invalidations::new(Arc::default()), AtomicU64::new(0)));
         let key = |number: u64| Key(number % 3 * SLOTS as u64);
         let writing = shared.clone();
         let writer = Env::real().spawn_thread("writer", move || {
             for number in 1..=CHANGES {
-                writing.0.change(key(number), number);
+                assert_eq!(writing.0.change(key(number)).1, number);
                 writing.1.store(number, Release);
             }
         });

@@ -16,7 +16,7 @@ use std::{
 
 use common::{
     buf::{BufPool, RegisteredBuf, SharedBuf, SharedMemory},
-    sync::Mutex,
+    sync::{Mutex, Sharded},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -118,6 +118,9 @@ pub enum Counter {
     CutSince,
 }
 
+/// The memory of buffers, and its number.
+type Buffers = (u64, Arc<SharedMemory>);
+
 /// Where bytes lie that are too large for a record: in the buffers of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
@@ -136,8 +139,9 @@ struct Shared {
     memory: Arc<Memory>,
     /// The records of the previous process that were not taken yet.
     found: Mutex<Vec<Slot>>,
-    /// The buffers of this process, with their number.
-    buffers: Mutex<Option<(u64, Arc<SharedMemory>)>>,
+    /// The buffers of this process, with their number. Each write asks, so threads have their own
+    /// copies.
+    buffers: Sharded<Mutex<Option<Buffers>>>,
     /// The buffers of previous processes, with their numbers.
     earlier: Mutex<Vec<(u64, File)>>,
     /// A record could not be kept, and the log says so.
@@ -197,7 +201,7 @@ impl Handover {
         Self(Some(Arc::new(Shared {
             memory: Arc::new(memory),
             found: Mutex::new(found),
-            buffers: Mutex::default(),
+            buffers: Sharded::default(),
             earlier: Mutex::new(earlier),
             has_failed: AtomicBool::new(false),
             held: OnceLock::new(),
@@ -375,13 +379,15 @@ impl Handover {
         let (shared, memory) = (self.0.as_ref()?, pool.memory()?);
         let number = shared.memory.counter(Counter::Buffers as usize);
         let number = number.fetch_add(1, Ordering::Relaxed) + 1;
-        *shared.buffers.lock() = Some((number, memory.clone()));
+        for buffers in shared.buffers.all() {
+            *buffers.lock() = Some((number, memory.clone()));
+        }
         Some(number)
     }
 
     /// The file of the buffers of this process, and its number.
     pub fn buffers(&self) -> Option<(u64, Arc<SharedMemory>)> {
-        self.0.as_ref()?.buffers.lock().clone()
+        self.0.as_ref()?.buffers.of_thread().lock().clone()
     }
 
     /// Where the next process finds the bytes of a buffer, as long as the buffer lives.
@@ -409,7 +415,7 @@ impl Handover {
         at: impl Fn(&SharedMemory) -> Option<u64>,
     ) -> Option<Location> {
         let shared = self.0.as_ref()?;
-        let buffers = shared.buffers.lock();
+        let buffers = shared.buffers.of_thread().lock();
         let (number, memory) = buffers.as_ref()?;
         Some(Location {
             buffers: *number,
@@ -524,7 +530,7 @@ mod tests {
     /// The process dies here.
     fn die(handover: &Handover) -> Handover {
         let file = handover.descriptor().unwrap().try_clone_to_owned().unwrap();
-        let buffers = handover.0.as_ref().unwrap().buffers.lock().clone();
+        let buffers = handover.buffers();
         let buffers = buffers.into_iter().map(|(number, memory)| {
             let file = memory.as_fd().try_clone_to_owned().unwrap();
             (number, file)

@@ -52,8 +52,7 @@ pub(crate) async fn forward(
 
     let bytes = payload.as_ref().map_or(0, |payload| payload.len());
     target.disk.count_written(if is_client { bytes } else { 0 });
-    let behind = view.behind(target.id);
-    let _share = node.forward_budget.take(behind, bytes, request.sharer)?;
+    let _share = (node.forward_budget).take(view.behind(target.id), bytes, request.sharer)?;
     let _locked = target
         .lock_chunk(&node.env, request.chunk, deadline)
         .await?;

@@ -1,7 +1,7 @@
 //! A substitute for FoundationDB, for tests: a client library, and a `server` that several
 //! processes can share. The library implements the part of the C interface
 //! (apple.github.io/foundationdb/api-c.html) that `kv_fdb` uses. Without a cluster file, the store
-//! is in the memory of the process. No package of the real FoundationDB is available to our tests.
+//! is in the memory of the process.
 //!
 //! It also reproduces some surprising behaviour of the real library (7.3.79):
 //! - Versions advance with time, and not by one with each commit.

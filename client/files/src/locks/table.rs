@@ -171,7 +171,7 @@ impl LockTable {
     /// What `SessionClock::losses` returned when the oldest lock of a file was requested. `None` if
     /// it is not locked.
     pub(crate) fn losses(&self, inode: InodeId) -> Option<u64> {
-        let table = self.table.lock();
+        let table = self.table.lock_unless_idle()?;
         table.locks(inode).map(|held| held.losses).min()
     }
 
@@ -293,7 +293,9 @@ impl LockTable {
     /// was not renewed in time, and the holder has not released it. It may use the file through any
     /// handle. `losses` returns what `SessionClock::losses` returns now.
     pub(crate) fn has_lost(&self, inode: InodeId, losses: impl FnOnce() -> u64) -> bool {
-        let table = self.table.lock();
+        let Some(table) = self.table.lock_unless_idle() else {
+            return false;
+        };
         let mut locks = table.locks(inode).peekable();
         if locks.peek().is_none() {
             return false;

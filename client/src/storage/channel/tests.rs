@@ -13,7 +13,7 @@ use super::*;
 
 const CLIENT: ClientId = ClientId(9);
 /// The number of channel ids.
-const IDS: usize = 1 << u16::BITS;
+const IDS: usize = FIRST_OF_THREADS as usize;
 const A: Option<ChainId> = Some(ChainId(1));
 const B: Option<ChainId> = Some(ChainId(2));
 const C: Option<ChainId> = Some(ChainId(3));
@@ -328,5 +328,25 @@ proptest! {
             check(&channels);
             assert_eq!(channels.used, 0);
         });
+    }
+}
+
+/// Two updates with one tag would be taken for each other.
+#[tokio::test]
+async fn io_threads_never_use_the_ids_of_others_and_never_wait_for_their_own_channels() {
+    let (pool, threads) = (pool(), common::env::IoThreads::new(2, 2));
+    let mut held = take_all(&pool, A);
+    for (thread, chain) in [(0, B), (1, C)] {
+        let taken = threads.enter(thread, || take_all(&pool, chain));
+        assert!(taken.len() > OF_THREAD_MAX / 2);
+        held.extend(taken);
+    }
+    let mut tags = BTreeSet::from_iter(held.iter().map(flat));
+    assert_eq!(tags.len(), held.len());
+    drop(held);
+    // Each of these rests, so the ids of the thread are used up several times.
+    for _ in 0..3 * IDS_OF_THREAD {
+        let channel = threads.enter(0, || pool.take(A).now_or_never()).unwrap();
+        assert!(tags.insert(flat(&channel)));
     }
 }

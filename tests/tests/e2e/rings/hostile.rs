@@ -199,15 +199,14 @@ fn a_hostile_program_harms_only_itself() {
     let (longest, reads, writes) = std::thread::scope(|scope| {
         let attacker = scope.spawn(|| attack(&mount, pid, &own_file, seed, &over));
         let (begin, mut longest, mut reads) = (wait::now(), Duration::ZERO, 0);
-        while (Env::real().now() - begin) < Duration::from_secs(seconds) && !attacker.is_finished()
-        {
+        while wait::now() - begin < Duration::from_secs(seconds) && !attacker.is_finished() {
             let (started, offset) = (wait::now(), reads * 4096 % MIB);
             let read = program.read(&registered, offset as u64, 4096);
             assert!(
                 read == Ok(bytes[offset..offset + 4096].to_vec()),
                 "at {offset}"
             );
-            longest = longest.max(Env::real().now() - started);
+            longest = longest.max(wait::now() - started);
             reads += 1;
         }
         over.store(true, Ordering::Relaxed);
