@@ -178,7 +178,7 @@ struct Standing {
 }
 
 /// What each use of an answer reads without a lock. Only the holder of the lock of `State` changes
-/// it.
+/// it, except for own changes, which lock their slot.
 struct Published {
     /// It changes after `invalid` and is read before it. So a reader that finds a term renewed also
     /// finds the notices that came with the renewal.

@@ -149,7 +149,7 @@ struct Shared {
     /// For the reads of each I/O thread, with a state machine and connections of its own
     /// (protocol BA5).
     readers: PerThread<StorageClient>,
-    /// The same for its small updates.
+    /// For the small updates of each I/O thread, with queues and connections of its own.
     writers: PerThread<StorageClient>,
 }
 

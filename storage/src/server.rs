@@ -12,7 +12,7 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 use common::{
     buf::BufPool,
     data_dir::{DataDir, DataDirError},
-    env::{Env, IoThreads},
+    env::{Env, IoThreads, Traffic},
     http::{Answer, Page},
     logging::LogFormat,
     shutdown::Shutdown,
@@ -377,7 +377,8 @@ impl Diskless {
         let heartbeats = starting.heartbeats(node.id, NodeKind::Storage, config.tags, heartbeats);
         starting.spawn("heartbeat", async move {
             match self.heartbeat_thread {
-                Some(thread) => thread.run(heartbeats).await,
+                // The thread has no other task, so the kind does not matter.
+                Some(thread) => thread.run(Traffic::Reads, heartbeats).await,
                 None => heartbeats.await,
             }
         });

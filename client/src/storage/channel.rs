@@ -14,7 +14,7 @@
 //! this rare. If such channels were not used again, a client would run out of them, and each would
 //! keep an entry in the tables of the replicas.
 //!
-//! At most `CHANNELS_MAX` channels are in use at a time. A resting channel is not in use:
+//! At most `CHANNELS_MAX` shared channels are in use at a time. A resting channel is not in use:
 //! meanwhile, other updates use further ids, so they need not wait after an outage. If all
 //! ids are in use or rest, the channel that has rested the longest is used early. This is safe as
 //! well, because the argument does not depend on the resting time.

@@ -10,7 +10,6 @@
 //! Reused extents contain old data. Code that fills only a part of a buffer must `truncate` it.
 
 mod foreign;
-pub(crate) mod huge_pages;
 mod program;
 mod shared;
 mod slab;

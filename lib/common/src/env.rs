@@ -46,7 +46,7 @@ use self::timeout::Limit;
 pub use self::{
     boxed::pin_with,
     instant::Instant,
-    io_threads::{IO_THREADS_MAX, IoThreads, PerThread, is_io_thread},
+    io_threads::{IO_THREADS_MAX, IoThreads, PerThread, Traffic, is_io_thread},
     line_limit::{LineDecision, LineLimit},
     mistake::Mistake,
     polling::Polling,
@@ -330,11 +330,14 @@ impl Env {
 
     /// Wall-clock time, for display.
     pub fn wall(&self) -> WallTime {
-        let WallClock::Simulated { start } = self.shared.wall else {
-            Count::ClockReadings.add();
-            return WallTime(instant::nanos_of(ClockId::Realtime));
+        let since_epoch = match self.shared.wall {
+            WallClock::System => {
+                Count::ClockReadings.add();
+                // Through the C library, where tests replace the date.
+                (std::time::UNIX_EPOCH.elapsed()).unwrap_or_default()
+            }
+            WallClock::Simulated { start } => SIMULATED_EPOCH + (Instant::now() - start),
         };
-        let since_epoch = SIMULATED_EPOCH + (Instant::now() - start);
         WallTime(u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX))
     }
 

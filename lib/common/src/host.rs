@@ -1,7 +1,8 @@
 //! How large this host is, and which of its processors are near its network cards (protocol HS8,
-//! BA10).
+//! BA10). `huge_pages` says which memory of a program gets such pages from it.
 
 mod cards;
+pub(crate) mod huge_pages;
 mod memory;
 
 use std::{num::NonZero, sync::LazyLock, thread};

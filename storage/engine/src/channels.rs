@@ -23,8 +23,8 @@ use types::{
 
 use crate::stored::StoredHead;
 
-/// The maximum number of channels of one target: all 1,024 channels of 32 clients, or 512 clients
-/// with 64 concurrent updates each. With more channels, an entry may be removed while its client
+/// The maximum number of channels of one target: 32 clients with 1,024 concurrent updates each, or
+/// 512 clients with 64 of them. With more channels, an entry may be removed while its client
 /// can still retry the update, and that retry is refused (protocol W15). An entry takes about 150
 /// bytes.
 pub(crate) const CHANNELS_MAX: usize = 32_768;

@@ -25,7 +25,7 @@ use types::{
 /// under its tag: for buffered data that is one hour.
 const ENTRY_AGE_MAX: Duration = Duration::from_secs(4000);
 const _: () = assert!(exceeds(ENTRY_AGE_MAX, &[SEND_LIMIT, STALL_MAX]));
-/// Entries at most: 1,024 channels of 128 clients. An entry has about 100 bytes.
+/// Entries at most: 1,024 channels each of 128 clients. An entry has about 100 bytes.
 const ENTRIES_MAX: usize = 128 << 10;
 /// The shortest table that is cleaned up.
 const SWEEP_LENGTH_MIN: usize = 4096;

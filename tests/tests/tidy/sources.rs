@@ -3,7 +3,7 @@
 use super::files::{self, TextFile};
 
 /// The files that may contain `unsafe`. Clippy checks that each block has a SAFETY comment.
-const UNSAFE_ALLOWED: [&str; 24] = [
+const UNSAFE_ALLOWED: [&str; 25] = [
     // adjtimex(2).
     "cli/src/doctor/host.rs",
     // The result of close(2).
@@ -11,6 +11,7 @@ const UNSAFE_ALLOWED: [&str; 24] = [
     "lib/common/src/buf.rs",
     "lib/common/src/buf/",
     "lib/common/src/counts.rs",
+    "lib/common/src/host/huge_pages.rs",
     "storage/engine/src/device/",
     // Cards that access memory by themselves.
     "lib/net/rdma/",

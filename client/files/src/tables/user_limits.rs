@@ -2,8 +2,8 @@
 //!
 //! Each user (`Tenant`) has a number of permits for operations that need storage nodes, and as many
 //! for those that need metadata servers only. An operation without a permit waits in memory, and
-//! others continue. Each I/O thread first uses some permits and memory of its own for its reads, so
-//! that the threads share no lock (protocol BA9).
+//! others continue. Each I/O thread first uses some permits and memory of its own, so that
+//! the threads share no lock (protocol BA9).
 
 use std::{
     collections::BTreeMap,

@@ -9,7 +9,10 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use common::{env::pin_with, shutdown::ShutdownSignal};
+use common::{
+    env::{Traffic, pin_with},
+    shutdown::ShutdownSignal,
+};
 use files::Barrier;
 use futures::{
     FutureExt as _,
@@ -97,11 +100,15 @@ impl RingTask {
     /// Runs a ring on an I/O thread (protocol BA5).
     pub(crate) async fn serve(mut self, ended: ShutdownSignal) {
         let threads = self.shared.threads.clone();
+        let traffic = match self.kind.direction {
+            Direction::Read => Traffic::Reads,
+            Direction::Write => Traffic::Writes,
+        };
         let moved = async move {
             self.queue.move_here();
             self.run(ended).await;
         };
-        threads.run(moved).await;
+        threads.run(traffic, moved).await;
     }
 
     /// Serves the ring until its program closes it, or `ended` is triggered. Then I/Os under way

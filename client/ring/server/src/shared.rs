@@ -14,7 +14,7 @@ use crate::{memory::ids::Memories, quota::Quotas, stalls::Stalls, tables::Tables
 /// The memory for the data of all I/Os. One user can use half of it, which is several times what a
 /// fast network link needs to be busy.
 const DATA_BYTES_MAX: usize = 256 << 20;
-/// The memory that each I/O thread has besides, for its small reads.
+/// The memory that each I/O thread has besides, for its small I/Os.
 const THREAD_BYTES_MAX: usize = 32 << 20;
 
 /// Lines about programs that break the rules, in each period. A program can cause as many as it

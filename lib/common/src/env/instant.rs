@@ -36,14 +36,6 @@ pub(super) fn never_pause() {
     CAN_BE_PAUSED.store(false, Relaxed);
 }
 
-/// The nanoseconds that a clock of the system shows, or 0 if they are negative.
-#[inline]
-pub(super) fn nanos_of(clock: ClockId) -> u64 {
-    let time = clock_gettime(clock);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    (seconds.wrapping_mul(1_000_000_000)).wrapping_add(time.tv_nsec.cast_unsigned())
-}
-
 #[inline]
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
@@ -57,7 +49,9 @@ impl Instant {
 
     #[inline]
     fn of_system() -> Self {
-        Self::from_nanos(BOOT.wrapping_add(nanos_of(ClockId::Monotonic)))
+        let time = clock_gettime(ClockId::Monotonic);
+        let whole = time.tv_sec.cast_unsigned().wrapping_mul(1_000_000_000);
+        Self::from_nanos((BOOT.wrapping_add(whole)).wrapping_add(time.tv_nsec.cast_unsigned()))
     }
 
     /// The time of the runtime's timers.

@@ -72,12 +72,22 @@ pub(super) fn shared_runtime() -> Option<Handle> {
 #[derive(Clone, Debug)]
 pub struct IoThreads(Arc<[IoThread]>);
 
+/// What a task of an I/O thread serves. Programs tend to have one ring of each kind and to use only
+/// one of them, so each kind is spread by itself.
+#[derive(Clone, Copy, Debug)]
+pub enum Traffic {
+    /// A ring that reads, or a connection for its reads.
+    Reads,
+    /// A ring that writes.
+    Writes,
+}
+
 #[derive(Debug)]
 struct IoThread {
     this: Arc<This>,
     runtime: Handle,
-    /// Each task has a clone.
-    tasks: Arc<()>,
+    /// For each kind of `Traffic`. Each task has a clone.
+    tasks: [Arc<()>; 2],
     _ends_thread: oneshot::Sender<()>,
 }
 
@@ -119,7 +129,7 @@ impl IoThread {
         Ok(Self {
             this,
             runtime: runtime.recv().map_err(io::Error::other)??,
-            tasks: Arc::default(),
+            tasks: Default::default(),
             _ends_thread: ends_thread,
         })
     }
@@ -176,9 +186,9 @@ impl IoThreads {
         work()
     }
 
-    /// Runs a future on the thread that has the fewest, or on the shared runtime if no thread could
-    /// be started. Dropping the result aborts it.
-    pub async fn run(&self, future: impl Future<Output = ()> + Send + 'static) {
+    /// Runs a future on the thread that has the fewest of its kind, or on the shared runtime if no
+    /// thread could be started. Dropping the result aborts it.
+    pub async fn run(&self, traffic: Traffic, future: impl Future<Output = ()> + Send + 'static) {
         struct Aborts(AbortHandle);
 
         impl Drop for Aborts {
@@ -187,10 +197,12 @@ impl IoThreads {
             }
         }
 
-        let Some(thread) = self.0.iter().min_by_key(|it| Arc::strong_count(&it.tasks)) else {
+        let kind = traffic as usize;
+        let load = |it: &&IoThread| [kind, 1 - kind].map(|kind| Arc::strong_count(&it.tasks[kind]));
+        let Some(thread) = self.0.iter().min_by_key(load) else {
             return future.await;
         };
-        let (future, counted): (Boxed<()>, _) = (Box::pin(future), thread.tasks.clone());
+        let (future, counted): (Boxed<()>, _) = (Box::pin(future), thread.tasks[kind].clone());
         let task = thread.runtime.spawn(future);
         let _aborts = Aborts(task.abort_handle());
         // The panic hook has logged a panic.
@@ -243,7 +255,7 @@ mod tests {
     async fn tasks_are_spread_and_keep_only_what_they_start_here() {
         let (env, threads) = (Env::real(), IoThreads::new(2, 1));
         let (values, (report, mut reports)) = (Arc::new(PerThread::default()), mpsc::channel(1));
-        let start = || {
+        let start = |traffic| {
             let (own, threads) = (env.clone(), threads.clone());
             let (values, report) = (values.clone(), report.clone());
             let work = async move {
@@ -255,19 +267,25 @@ mod tests {
                 std::future::pending::<()>().await;
                 drop(is_running);
             };
-            env.spawn("outer", async move { threads.run(work).await })
+            env.spawn("outer", async move { threads.run(traffic, work).await })
         };
         let mut running = Vec::new();
-        for expected in ["io-0", "io-1", "io-0"] {
-            let task = start();
+        for (traffic, expected) in [
+            (Traffic::Reads, "io-0"),
+            (Traffic::Writes, "io-1"),
+            (Traffic::Reads, "io-1"),
+            (Traffic::Writes, "io-0"),
+            (Traffic::Reads, "io-0"),
+        ] {
+            let task = start(traffic);
             let (found, has_ended) = reports.recv().await.unwrap();
             assert_eq!(found, [expected, expected, &name()]);
             running.push((task, has_ended));
         }
-        let (task, has_ended) = running.remove(1);
+        let (task, has_ended) = running.remove(2);
         task.abort();
         has_ended.await.unwrap_err();
-        let _task = start();
+        let _task = start(Traffic::Reads);
         assert_eq!(reports.recv().await.unwrap().0[0], "io-1");
         assert!(values.get(name).is_none() && values.all().count() == 2);
     }

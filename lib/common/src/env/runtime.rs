@@ -5,7 +5,10 @@ use std::{io, num::NonZero, thread};
 use tokio::runtime::{Builder, Runtime};
 
 use super::instant;
-use crate::{buf::huge_pages, host, sync::Mutex};
+use crate::{
+    host::{self, huge_pages},
+    sync::Mutex,
+};
 
 /// With this variable, users choose the number of worker threads.
 pub const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";

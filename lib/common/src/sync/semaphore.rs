@@ -42,7 +42,8 @@ impl Semaphore {
         }
     }
 
-    /// How many permits are free.
+    /// How many permits are free. While a task begins or stops to wait, this can miss permits or
+    /// count them twice.
     pub fn available(&self) -> usize {
         self.free.load(SeqCst) + self.queue.available_permits()
     }
@@ -56,7 +57,7 @@ impl Semaphore {
         }
     }
 
-    /// From now on no permit is granted, not even to tasks that wait.
+    /// Ends all waits. Calls that begin after this one get no permit.
     pub fn close(&self) {
         self.waiting.fetch_add(1, SeqCst);
         self.queue.close();

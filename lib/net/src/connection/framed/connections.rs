@@ -85,7 +85,7 @@ pub(super) struct Peer {
 impl Peer {
     /// How many of its requests are not answered.
     pub(super) fn requests_under_way(&self) -> usize {
-        self.outstanding_max as usize - self.outstanding.available()
+        (self.outstanding_max as usize).saturating_sub(self.outstanding.available())
     }
 
     /// Whether the list still has the client as it was when the connection began. A process that

@@ -25,7 +25,7 @@ use std::{
 use bytes::Bytes;
 use common::{
     buf::{BUF_ALIGN, BufPool, SharedBuf},
-    env::{Instant, IoThreads, LineDecision},
+    env::{Instant, IoThreads, LineDecision, Traffic},
     shutdown::{Shutdown, ShutdownSignal},
     sync::{Permit, Semaphore},
     trace::TraceId,
@@ -711,7 +711,7 @@ impl Open {
                 Err(reason) => record_close(&server.context.env, &peer, &reason),
             }
         };
-        Box::pin(threads.run(moved)).await;
+        Box::pin(threads.run(Traffic::Reads, moved)).await;
     }
 }
 
